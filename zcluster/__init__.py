@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.actors.items import Items
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
+    from zcluster.apps.consumers import consumer
     from zcluster.client.kv.blocking import bounded
     from zcluster.client.kv.lease import Lease
     from zcluster.client.kv.watch import Change
@@ -126,6 +127,7 @@ __all__ = [
     "__version__",
     "bounded",
     "connect",
+    "consumer",
     "current_job",
     "job",
     "lines",
@@ -152,6 +154,7 @@ _MODULES = {
     "Versioned": "zcluster.machines.kv.operations",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
+    "consumer": "zcluster.apps.consumers",
     "current_job": "zcluster.jobs.direct",
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",

@@ -1,4 +1,4 @@
-"""Deploy and undeploy modules of jobs. The supervisor does the work: see `supervisor.deploy`."""
+"""Deploy and undeploy applications. The supervisor does the work: see `supervisor.deploy`."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def deploy(
     Args:
         source: a module's name, or the path of a .py file.
         env_file: variables to add to the supervisor's environment; read at each start of the job runner.
-        timeout: seconds for the import and the hooks of `on_start`.
+        timeout: seconds for the import, the hooks of `on_start` and the constructors of services.
         workers: queue -> the number of processes that serve only this queue.
         max_jobs: replace a process after this many runs; 0 means never.
         grace: the seconds that running jobs get when the job runner or their worker is stopped.
     Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
         replaces), `warnings` and `serving` (whether it has taken over; without a majority that happens later).
-    Raises: InvalidInput (no job could start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
+    Raises: InvalidInput (it cannot start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
     """
     if env_file is not None:
         read_env_file(env_file)
@@ -114,7 +114,7 @@ def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
     This also works while the cluster is stopped. Returns: the modules that were undeployed.
     Raises: InvalidInput (a module is not deployed), Conflict.
     """
-    guests.require_owner(cluster.directory, "undeploy jobs")
+    guests.require_owner(cluster.directory, "undeploy a module")
     modules = [locate_module(module)[0] for module in modules]
     if not cluster.running:
         return _undeploy_stopped(cluster.directory, modules)
@@ -148,7 +148,7 @@ def _require_current_release(cluster: Cluster) -> None:
             f"an older zcluster, which cannot run jobs, is still running on {', '.join(sorted(old))}; "
             f"upgrade the nodes without downtime: {config.command(cluster.directory)} restart"
         )
-    cluster.control.take_over_from_older_release("extra_grace_s")
+    cluster.control.take_over_from_older_release("records_declarations")
 
 
 def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids: Collection[int]) -> bool:

@@ -26,12 +26,13 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from zcluster.admin.job_program import JobProgram, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import Error, InvalidInput
+from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.jobs.processes import NotReady
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
@@ -44,6 +45,7 @@ from zcluster.transport.liveness import exit_with_owner
 EXIT_S: Final = 3
 """The time that the module's own threads and exit handlers get at the end."""
 POLL_S: Final = 0.02
+REPORT_S: Final = 0.5
 
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 
@@ -126,10 +128,13 @@ def _wait_until_deployed(directory: Path, number: int) -> None:
 
 
 def _serve(application: Application, grace_s: float, update_report: Callable[..., None]) -> None:
-    def report_takeover() -> None:
+    def keep_report_current() -> None:
         with suppress(Exception):  # the main thread raises it
-            application.wait_ready()
-            update_report(serving=True)
+            while not application.wait_ready(REPORT_S):
+                update_report(consumers=application.consumers())
+            update_report(serving=True, consumers=application.consumers())
+            while application.consumers() and not application.wait(REPORT_S):
+                update_report(consumers=application.consumers())
 
     def drain() -> None:
         application.drain()
@@ -137,7 +142,7 @@ def _serve(application: Application, grace_s: float, update_report: Callable[...
 
     signals = Signals([deployments.RETIRE, signal.SIGTERM, signal.SIGINT])
     application.start()
-    threading.Thread(target=report_takeover, name="zcluster-takeover", daemon=True).start()
+    threading.Thread(target=keep_report_current, name="zcluster-report", daemon=True).start()
     for number in signals.until_end(application):
         threading.Thread(target=drain, name="zcluster-drain", daemon=True).start()
         if number != deployments.RETIRE:
@@ -151,19 +156,25 @@ class _Reporter:
 
     def __init__(self, directory: Path, name: str, report: Report) -> None:
         self._write = partial(deployments.write_report, directory, name)
-        self._report = report
+        self._report = self._written = report
         self._lock = threading.Lock()
         self._write(report)
 
     def update(self, **changes: object) -> None:
         with self._lock, suppress(OSError):  # a full disk must not end the application
-            self._report = msgspec.structs.replace(self._report, **changes)
-            self._write(self._report)
+            self._report = replace(self._report, **changes)
+            if self._report != self._written:
+                self._write(self._report)
+                self._written = self._report
 
 
 def _report_failure(directory: Path, name: str, error: Exception) -> None:
     message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
-    report = Report(error=escape_lines(message), traceback=escape_lines(import_traceback(error)))
+    report = Report(
+        error=escape_lines(message),
+        traceback=escape_lines(import_traceback(error)),
+        lacks_workers=isinstance(error, Conflict) and not load_spec(directory).settings.workers,
+    )
     log_to_stderr()
     LOGGER.error("%s", f"{name}: {report.error}\n{report.traceback}".rstrip())
     deployments.write_report(directory, name, report)
@@ -185,13 +196,7 @@ def main(arguments: list[str]) -> int:
         except Exception as error:
             _report_failure(directory, name, error)
             return 1
-        report = Report(
-            functions=contents.job_names(),
-            services=contents.names("service"),
-            consumers=contents.names("consumer"),
-            warnings=tuple(warnings),
-        )
-        reporter = _Reporter(directory, name, report)
+        reporter = _Reporter(directory, name, Report(**asdict(application.declared()), warnings=tuple(warnings)))
         if not deployment.deployed_ms:
             _wait_until_deployed(directory, deployment.number)
         LOGGER.info("%s runs %s from %s", name, contents.module.__name__, deployment.directory)

@@ -2,30 +2,33 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable
+from collections.abc import Collection
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
-from types import TracebackType
+from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
+from zcluster.apps.consumer_part import ConsumerPart
 from zcluster.apps.contents import Contents
-from zcluster.apps.parts import Host, Part
+from zcluster.apps.parts import Host, Part, on_thread
 from zcluster.errors import Closed
 from zcluster.jobs import definition, execute, hooks
 from zcluster.jobs.launch import Fork
-from zcluster.jobs.runner import JobRunner
-from zcluster.system.deployments import GRACE_S
+from zcluster.jobs.runner import START_S, JobRunner
+from zcluster.system.deployments import GRACE_S, ConsumerReport, Declared
 
 if TYPE_CHECKING:
     from zcluster.api import Client
 
 POLL_S: Final = 0.02
+FORK_POLL_S: Final = 1.0
 
 
 class Application:
     """The running parts of a module. As a context manager, it stops at the end of the block.
+
+    It also stops when its client is closed.
 
     Attributes:
         jobs: the job runner, once it has started; None if the module has no jobs.
@@ -34,6 +37,8 @@ class Application:
 
     def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
         self.contents = contents
+        self._client = client
+        self._fork = fork
         self.jobs: JobRunner | None = None
         self._start_jobs = partial(JobRunner, client, [contents.module], (), skip_delays, fork)
         name = definition.module_name(contents.module.__name__)
@@ -46,7 +51,7 @@ class Application:
 
     def prepare(self) -> None:
         """Show that each service and consumer can run, without taking any work. Raises: the first one's error."""
-        attempts = [_on_thread(part.prepare) for part in self.parts]
+        attempts = [on_thread(part.prepare) for part in self.parts]
         try:
             for attempt in wait(attempts, return_when=FIRST_EXCEPTION).done:
                 attempt.result()
@@ -59,16 +64,30 @@ class Application:
 
     def start(self) -> None:
         """Take over the work. If one part ends with an error, the others are stopped."""
-        self._runs = [_on_thread(partial(self._run_part, part)) for part in self.parts]
+        self._client.call_at_close(self.stop)
+        self._runs = [on_thread(partial(self._run_part, part)) for part in self.parts]
+        if self._fork is not None and self.parts:
+            self._runs.append(on_thread(partial(_watch_fork, self._fork, tuple(self._runs))))
         if self.contents.code is not None:
             try:
                 self.jobs = self._start_jobs()
             except BaseException:
                 self.stop()
                 raise
-            self._runs.append(_on_thread(self.jobs.wait))
+            self._runs.append(on_thread(self.jobs.wait))
         for run in self._runs:
-            run.add_done_callback(self._stop_after_error)
+            run.add_done_callback(self._on_end_of_run)
+
+    def launch(self) -> Self:
+        """Prepare, start, and wait a short time for the takeover, which an outage delays."""
+        self.prepare()
+        self.start()
+        try:
+            self.wait_ready(START_S)
+        except BaseException:
+            self.stop()
+            raise
+        return self
 
     def _run_part(self, part: Part) -> None:
         try:
@@ -76,9 +95,21 @@ class Application:
         finally:
             part.close()
 
-    def _stop_after_error(self, run: Future[None]) -> None:
+    def _on_end_of_run(self, run: Future[None]) -> None:
         if run.exception() is not None:
             self.stop(wait=False)
+        if all(one.done() for one in self._runs):
+            self._client.cancel_at_close(self.stop)
+
+    def consumers(self) -> tuple[ConsumerReport, ...]:
+        """Describe the consumers, in the order of their names."""
+        reports = (part.report() for part in self.parts if isinstance(part, ConsumerPart))
+        return tuple(sorted(reports, key=lambda report: report.name))
+
+    def declared(self) -> Declared:
+        """Describe the jobs, services and consumers."""
+        contents = self.contents
+        return Declared(functions=contents.job_names(), services=contents.names("service"), consumers=self.consumers())
 
     def wait_ready(self, timeout: float | None = None) -> bool:
         """Wait until all parts get work, and return whether they do. Raises: the error that ended the application."""
@@ -96,7 +127,7 @@ class Application:
         """Return once no service or consumer takes new work. The application ends when the work in hand is done."""
         if self.jobs is not None:
             self.jobs.drain()
-        for draining in [_on_thread(part.drain) for part in self.parts]:
+        for draining in [on_thread(part.drain) for part in self.parts]:
             draining.result()
 
     def stop(self, wait: bool = True) -> None:
@@ -129,17 +160,21 @@ class Application:
         self.stop()
 
 
-def _on_thread(call: Callable[[], object]) -> Future[None]:
-    """Make a call on a daemon thread. The threads of an executor would keep the program from exiting."""
-    future: Future[None] = Future()
+def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) -> Application:
+    """Run the jobs, services and consumers of a module in the background of this program, as a deployment would.
 
-    def run() -> None:
-        try:
-            call()
-        except BaseException as error:
-            future.set_exception(error)
-        else:
-            future.set_result(None)
+    This also works with the clients of other systems; see docs/adapters.md.
 
-    threading.Thread(target=run, name="zcluster-application", daemon=True).start()
-    return future
+    Args:
+        module: a module, its name, or the path of a .py file.
+        skip_delays: see `Jobs.run`.
+    Raises: InvalidInput (the module cannot be imported, or a part of it cannot start), Conflict, NotSupported.
+    """
+    contents = Contents(definition.load_module(module) if isinstance(module, str) else module)
+    return Application(client, contents, skip_delays=skip_delays).launch()
+
+
+def _watch_fork(fork: Fork, runs: Collection[Future[None]]) -> None:
+    """Return when the runs have ended. Raises: Error, if they can start no more processes."""
+    while wait(runs, FORK_POLL_S).not_done:
+        fork.check_alive()

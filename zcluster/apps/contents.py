@@ -24,13 +24,14 @@ class Contents:
     Raises: InvalidInput (it declares nothing), Conflict (two declarations have one name), WrongType.
     """
 
-    def __init__(self, module: ModuleType) -> None:
+    def __init__(self, module: ModuleType, only: Mapping[Callable[..., object], Declaration] | None = None) -> None:
+        """With `only`, take these declarations, and no jobs."""
         self.module = module
-        self.code = Code([module]) if definition.find_jobs(module) else None
-        self.declarations = _find_declarations(module)
+        self.code = Code([module]) if only is None and definition.find_jobs(module) else None
+        self.declarations = find_declarations(module) if only is None else only
         if self.code is None and not self.declarations:
             raise InvalidInput(
-                f"there is no job function, service or consumer in {module.__name__}; "
+                f"there is no job function, service or consumer in {vars(module).get('__file__') or module.__name__}; "
                 "decorate one with @zcluster.job, @zcluster.service or @zcluster.consumer"
             )
 
@@ -57,7 +58,8 @@ class Contents:
                 yield f"The {kind} {name} is not deployed; {advice}"
 
 
-def _find_declarations(module: ModuleType) -> dict[Callable[..., object], Declaration]:
+def find_declarations(module: ModuleType) -> dict[Callable[..., object], Declaration]:
+    """Return the services and consumers of a module; see `Contents`. Raises: Conflict."""
     targets: dict[tuple[Kind, str], Any] = {}
     declarations = {}
     target: Any

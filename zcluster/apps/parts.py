@@ -13,6 +13,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from concurrent.futures import Future
 from types import FunctionType
 from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple, TypeVar
 from weakref import WeakSet
@@ -124,3 +125,19 @@ def declaration_of(value: object) -> Declaration | None:
         return None
     declaration = vars(value).get(_ATTRIBUTE)
     return declaration if isinstance(declaration, Declaration) else None
+
+
+def on_thread(call: Callable[[], object]) -> Future[None]:
+    """Make a call on a daemon thread. The threads of an executor would keep the program from exiting."""
+    future: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            call()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+
+    threading.Thread(target=run, name="zcluster-application", daemon=True).start()
+    return future

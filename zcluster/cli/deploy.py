@@ -1,4 +1,4 @@
-"""The commands that start and stop job runners: `jobs deploy`, `jobs undeploy` and `jobs run`."""
+"""The commands that start and stop applications: `deploy` and `undeploy`, which `jobs` has too, and `jobs run`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Mapping, Sequence
-from contextlib import closing, redirect_stdout
+from collections.abc import Mapping
+from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,12 +23,25 @@ if TYPE_CHECKING:
     from zcluster.admin.job_runner import Signals
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
+    from zcluster.system.deployments import Declared, Deployment
 
+DEFAULT: Final = click.core.ParameterSource.DEFAULT
 NOTE_CHARACTERS_MAX: Final = 100
 RESERVED_MAX: Final = 256
 GRACE_S_MAX: Final = 86_400
 DEPLOY_FIELDS: Final = (
-    *("module", "functions", "retiring", "serving", "warnings", "workers", "max_jobs", "grace_s"),
+    *(
+        "module",
+        "functions",
+        "services",
+        "consumers",
+        "retiring",
+        "serving",
+        "warnings",
+        "workers",
+        "max_jobs",
+        "grace_s",
+    ),
     *("name", "pid", "state", "directory", "env_file", "deployed_ms"),
 )
 
@@ -36,7 +49,7 @@ env_file_option = click.option(
     "--env-file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Add the NAME=value lines of FILE to the jobs' environment.",
+    help="Add the NAME=value lines of FILE to the module's environment.",
 )
 
 
@@ -62,10 +75,15 @@ max_jobs_option = click.option(
 )
 
 
-def _functions_text(functions: Sequence[str]) -> str:
-    """Name the functions, or count them if the names do not fit on a line."""
-    names = ", ".join(functions)
-    return names if len(names) <= NOTE_CHARACTERS_MAX else plural(len(functions), "job function")
+def _contents_text(declared: Declared) -> str:
+    """Name the jobs, services and consumers, or count those of a kind whose names do not fit on a line."""
+    kinds = {
+        "job function": declared.functions,
+        "service": [f"service {name}" for name in declared.services],
+        "consumer": [f"consumer {one.name}" for one in declared.consumers],
+    }
+    listed = ((kind, len(names), ", ".join(names)) for kind, names in kinds.items() if names)
+    return ", ".join(text if len(text) <= NOTE_CHARACTERS_MAX else plural(count, kind) for kind, count, text in listed)
 
 
 @verb("deploy")
@@ -75,7 +93,9 @@ def _functions_text(functions: Sequence[str]) -> str:
 @click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the start (default 60s).")
 @workers_option
 @max_jobs_option
-@click.option("--grace", type=DURATION, metavar="TIME", help="Time for running jobs at down and restart (default 2s).")
+@click.option("--grace", type=DURATION, metavar="TIME", help="Time for running work at down and restart (default 2s).")
+@click.option("--foreground", is_flag=True, help="Run MODULE in this command until Ctrl-C, and record no deployment.")
+@click.option("--reload", is_flag=True, help="Like --foreground, but start again whenever a source file changes.")
 @pass_app
 def deploy(
     app: App,
@@ -86,14 +106,16 @@ def deploy(
     workers: dict[str, int],
     max_jobs: int | None,
     grace: float | None,
+    foreground: bool,
+    reload: bool,
 ) -> None:
-    """Keep a job runner for MODULE alive, also after `down` and `up`. Deploy again to switch to new code.
+    """Keep the jobs, services and consumers of MODULE running, also after `down` and `up`. Deploy again for new code.
 
-    MODULE is a name such as shop.jobs, or a .py file. It is imported from the current directory. If its jobs cannot
-    start, the old job runner stays. Otherwise running jobs finish on the old code, and all others run on the new.
+    MODULE is a name such as shop.app, or a .py file. It is imported from the current directory. If any part of it
+    cannot start, the old code stays. Otherwise the work in hand finishes on the old code, and the rest runs on the new.
 
-    Jobs get the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at each
-    start of the job runner. Later deploys of MODULE keep --env-file, --workers, --max-jobs and --grace.
+    The code gets the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at
+    each start. Later deploys of MODULE keep --env-file, --workers, --max-jobs and --grace.
     """
     from zcluster.admin.deploy import deploy as deploy_module
     from zcluster.admin.deploy import deployment_of, kept_env_file, unshared_variables
@@ -103,15 +125,19 @@ def deploy(
         raise click.UsageError("--env-file and --no-env-file contradict each other")
     if grace is not None and not 0 <= grace <= GRACE_S_MAX:
         raise click.UsageError("--grace must be a day at most")
+    if foreground or reload:
+        if grace is not None or click.get_current_context().get_parameter_source("timeout") is not DEFAULT:
+            raise click.UsageError("--grace and --timeout have no effect in the foreground; leave them out")
+        _run_in_foreground(app, module, env_file, workers, max_jobs, reload)
+        return
     cluster = app.running_cluster()
-    app.require_workers(cluster, "jobs")
     previous = deployment_of(cluster, module)
     kept = previous or Deployment(module=module, directory="")
     if env_file is None and not no_env_file:
         env_file = kept_env_file(kept)
     if env_file is None and (unshared := unshared_variables(cluster)):
         names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
-        app.say(f"Jobs do not get these variables of your shell; if they need them, use --env-file: {names}")
+        app.say(f"The module does not get these variables of your shell; if it needs them, use --env-file: {names}")
     app.notice(f"   importing {module} …")
     runner = deploy_module(
         cluster,
@@ -123,10 +149,21 @@ def deploy(
         grace=kept.grace_s if grace is None else grace,
     )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
-    app.say(escape(f"Deployed {runner['module']}: {_functions_text(runner['functions'])}"))
+    _announce(app, runner, previous)
+
+
+def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) -> None:
+    import msgspec
+
+    from zcluster.system.deployments import Declared
+
+    declared = msgspec.convert(runner, Declared)
+    app.say(escape(f"Deployed {runner['module']}: {_contents_text(declared)}"))
+    if previous is not None and (dropped := sorted(previous.declared.exclusive() - declared.exclusive())):
+        app.say(escape(f"It no longer has: {', '.join(dropped)}"))
     if previous is not None and previous.directory != runner["directory"]:
         app.say(escape(f"It replaces the deploy from {previous.directory}"))
-    if env_file is not None:
+    if runner["env_file"] is not None:
         app.say(escape(f"Environment file: {runner['env_file']}"))
         file = Path(runner["env_file"])
         if previous and file.is_relative_to(previous.directory) and not file.is_relative_to(runner["directory"]):
@@ -153,9 +190,9 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
 @click.argument("modules", nargs=-1, metavar="[MODULE]...")
 @pass_app
 def undeploy(app: App, modules: tuple[str, ...]) -> None:
-    """Stop the job runners of these modules (default: all), even in a stopped cluster.
+    """Stop the jobs, services and consumers of these modules (default: all), even in a stopped cluster.
 
-    Running jobs finish. Waiting jobs stay in the store until their module is deployed again.
+    The work in hand finishes. Waiting jobs and records stay until their module is deployed again.
     """
     from zcluster.admin.deploy import undeploy as undeploy_modules
 
@@ -176,23 +213,31 @@ def undeploy(app: App, modules: tuple[str, ...]) -> None:
 def run(
     app: App, module: str, env_file: Path | None, workers: dict[str, int], max_jobs: int | None, reload: bool
 ) -> None:
-    """Run the jobs of MODULE in the foreground, with this command's environment, and show their output.
+    """Run MODULE with this command's environment, and show its output. The same as `deploy --foreground`.
 
-    Ctrl-C or SIGTERM lets the running jobs finish. A second one interrupts them, and they run again later. With --json,
-    one object is printed whenever the job runner starts, and the jobs' output goes to standard error.
+    Ctrl-C or SIGTERM lets the work in hand finish. A second one interrupts it, and it runs again later. With --json,
+    one object is printed whenever the module starts, and its output goes to standard error.
     """
+    _run_in_foreground(app, module, env_file, workers, max_jobs, reload)
+
+
+def _run_in_foreground(
+    app: App, module: str, env_file: Path | None, workers: Mapping[str, int], max_jobs: int | None, reload: bool
+) -> None:
+    import msgspec
+
     from zcluster.admin import job_program, job_runner
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
     from zcluster.cli.tasks import choose_cluster
     from zcluster.errors import Error, InvalidInput
+    from zcluster.jobs.runner import START_S
 
     cluster = app.running_cluster()
-    app.require_workers(cluster, "jobs")
     app.clear_transient()
     reloader = Reloader([] if env_file is None else [os.path.abspath(env_file)]) if reload else None
     output = sys.stdout
-    with redirect_stdout(sys.stderr if app.json else output):
+    with redirect_stdout(sys.stderr if app.json else output), ExitStack() as opened:
         try:
             if env_file is not None:
                 job_runner.use_env_file(env_file)
@@ -201,7 +246,11 @@ def run(
             contents, fork, warnings = job_program.load(
                 cluster.spec, module, reserved, max_jobs or 0, logs=not app.quiet
             )
+            opened.callback(fork.close)
+            runner = Application(opened.enter_context(cluster.connect()), contents, fork)
+            runner.prepare()
         except Error as error:
+            opened.close()
             text = f"{error}\n{job_runner.import_traceback(error)}".rstrip()
             if reloader is None:
                 raise InvalidInput(text) if isinstance(error, InvalidInput) else error from error.__cause__
@@ -212,14 +261,13 @@ def run(
             app.say(escape(warning))
         ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
         signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
-        with closing(fork), cluster.connect() as client, Application(client, contents, fork) as runner:
-            runner.prepare()
+        with runner:
             runner.start()
-            runner.wait_ready(2)
-            functions = contents.job_names()
+            runner.wait_ready(START_S)
+            declared = runner.declared()
             with redirect_stdout(output):
-                app.emit({"cluster": cluster.name, "module": contents.module.__name__, "functions": functions})
-            app.say(escape(f"Running {_functions_text(functions)}. Press Ctrl-C to stop"))
+                app.emit({"cluster": cluster.name, "module": contents.module.__name__} | msgspec.to_builtins(declared))
+            app.say(escape(f"Running {_contents_text(declared)}. Press Ctrl-C to stop"))
             changed = _follow(app, runner, signals, reloader)
     if reloader is not None and changed:
         reloader.restart(changed)
@@ -242,7 +290,9 @@ def _follow(app: App, runner: Application, signals: Signals, reloader: Reloader 
             runner.stop(wait=False)
             continue
         is_signalled = True
-        runner.drain()
+        threading.Thread(target=runner.drain, name="zcluster-drain", daemon=True).start()
         if runner.jobs is not None and runner.jobs.running:
             app.say(f"Waiting for {plural(runner.jobs.running, 'running job')}; press Ctrl-C again to interrupt")
+        elif runner.parts:
+            app.say("Waiting for the calls and batches in hand; press Ctrl-C again to interrupt")
     return [] if is_signalled else changed

@@ -79,7 +79,7 @@ def jobs(ctx: click.Context, app: App) -> None:
         _schedule_table(status.job_queues),
         [escape(line) for line in job_lines(status) + advice],
     ]
-    nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} jobs deploy MODULE"
+    nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} deploy MODULE"
     app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
 
 

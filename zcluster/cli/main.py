@@ -45,7 +45,10 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "wait": Place("clusters", "wait", "Wait for a leader, a node, or a healthy cluster"),
     },
     "Work": {
-        "jobs": Place("jobs", "jobs", "Show durable jobs; jobs deploy, enqueue, list, show, retry, …"),
+        "deploy": Place("deploy", "deploy", "Keep a module's jobs, services and consumers running"),
+        "undeploy": Place("deploy", "undeploy", "Stop deployed modules"),
+        "apps": Place("apps", "apps", "Show the deployed modules"),
+        "jobs": Place("jobs", "jobs", "Show durable jobs; jobs enqueue, list, show, retry, …"),
         "streams": Place("streams", "streams", "Show streams and lag; streams append, read, trim, seek, …"),
         "actors": Place("actors", "actors", "List actors; actors end"),
         "tasks": Place("tasks", "tasks", "Show running and queued tasks"),

@@ -37,7 +37,7 @@ class Start(msgspec.Struct, array_like=True, tag=0):
 
 
 class Stop(msgspec.Struct, array_like=True, tag=1):
-    """Asks for the `Stack` of an overlapping run, and cancels it if it is a coroutine."""
+    """Asks for the `Stack` of an overlapping run, and cancels it if it is a coroutine. Ends a consumer's member."""
 
     id: str
 
@@ -54,8 +54,15 @@ class Done(msgspec.Struct, array_like=True, tag=3):
     report: bytes
 
 
+class Note(msgspec.Struct, array_like=True, tag=4):
+    """News of a run that goes on. Only the members of consumers send it."""
+
+    id: str
+    data: bytes
+
+
 decode_requests: Final = msgspec.msgpack.Decoder(list[Start | Stop]).decode
-decode_answer: Final = msgspec.msgpack.Decoder(Stack | Done).decode
+decode_answer: Final = msgspec.msgpack.Decoder(Stack | Done | Note).decode
 
 
 def serve(targets: Mapping[str, tuple[Any, ...]], overlap: int, address: str) -> None:
@@ -69,7 +76,7 @@ def serve(targets: Mapping[str, tuple[Any, ...]], overlap: int, address: str) ->
         if overlap > 1:
             _Overlapping(tasks, overlap, connection).run()
             return
-        for request in _requests(connection):
+        for request in requests(connection):
             if isinstance(request, Start):
                 report = records.encode(tasks[request.function].run_guarded(request.id, request.claim))
                 rp.send(connection, rp.encode(Done(request.id, report)), None)
@@ -82,7 +89,8 @@ def check_start(address: str) -> None:
         connection.recv(1)
 
 
-def _requests(connection: socket.socket) -> Iterator[Start | Stop]:
+def requests(connection: socket.socket) -> Iterator[Start | Stop]:
+    """Yield the requests of the job runner until it hangs up."""
     with suppress(ConnectionError):
         while (message := rp.receive(connection))[0]:
             yield from decode_requests(message[1])
@@ -114,7 +122,7 @@ class _Overlapping:
 
     def _read(self) -> None:
         loop = self._loop
-        for request in _requests(self._connection):
+        for request in requests(self._connection):
             if isinstance(request, Stop):
                 self._send(Stack(request.id, self._stack_of(request.id)))
                 loop.call_soon_threadsafe(self._cancel, request.id)

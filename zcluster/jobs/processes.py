@@ -1,4 +1,4 @@
-"""A job runner's own processes: for functions with `overlap`, for reserved workers, and for runs that must be alone.
+"""A job runner's own processes: for `overlap`, reserved workers, runs that must be alone, and consumers' members.
 
 They are runners like those of a worker, but they take no worker's slot, and the router does not know them. One thread
 for each `OwnProcesses` does a worker's duties: it starts them, passes on their output and enforces the limits. They
@@ -82,11 +82,13 @@ class Plan(NamedTuple):
     runs_max: int = 0
 
 
-class _Run:
+class OwnRun:
     """One run in a process. Without a request, it is a mere check.
 
     Attributes:
         future: has the result and the exceptions of a job's task.
+        on_note: gets the data of each `host.Note`, on the thread of the processes.
+        needs_stop: `ask_to_end` was called, and its request is not sent yet.
         ending: why the run is being stopped.
         deadline: the end of its timeout, and after that of its time to unwind.
     """
@@ -94,10 +96,18 @@ class _Run:
     def __init__(self, request: host.Start | None, wake: Callable[[], None]) -> None:
         self.request = request
         self.future: TaskFuture[bytes] = TaskFuture()
-        self.future.on_unwanted = wake
+        self.future.on_unwanted = self._wake = wake
+        self.on_note: Callable[[bytes], None] | None = None
+        self.needs_stop = False
         self.ending: Ending | None = None
         self.deadline: Nanoseconds = NEVER
         self.stack = ""
+
+    def ask_to_end(self) -> None:
+        """Cancel a run that has not begun, or else send it a `host.Stop`, and leave the rest to it."""
+        if not self.future.cancel():
+            self.needs_stop = True
+            self._wake()
 
     def fail(self, ending: Ending) -> None:
         if ending.status == p.TIMED_OUT:
@@ -112,7 +122,7 @@ class _Process:
     """One process with its runs. Raises: OSError, Unpicklable."""
 
     def __init__(self, spec: ClusterSpec, program: Program, serve: Callable[[str], None]) -> None:
-        self.runs: dict[str, _Run] = {}
+        self.runs: dict[str, OwnRun] = {}
         self.runs_started = 0
         self.unsent: list[host.Start | host.Stop] = []
         self.connection: socket.socket | None = None
@@ -157,7 +167,7 @@ class OwnProcesses:
         self._spec = spec
         self._program = program
         self._plan = plan
-        self._pending: deque[_Run] = deque()
+        self._pending: deque[OwnRun] = deque()
         self._processes: list[_Process] = []
         self._reactor = Reactor(fork_safe=True)
         self._wakeup: Wakeup | None = None
@@ -167,14 +177,24 @@ class OwnProcesses:
 
     def submit(self, requests: Iterable[host.Start | None]) -> list[TaskFuture[bytes]]:
         """Queue runs. None stands for a check that a process can be set up. Only one thread may submit."""
-        runs = [_Run(request, self._wake) for request in requests]
+        runs = [OwnRun(request, self._wake) for request in requests]
+        self._queue(runs)
+        return [run.future for run in runs]
+
+    def submit_lasting(self, request: host.Start, on_note: Callable[[bytes], None]) -> OwnRun:
+        """Like `submit`, for one run that sends notes and goes on until it is asked to end."""
+        run = OwnRun(request, self._wake)
+        run.on_note = on_note
+        self._queue([run])
+        return run
+
+    def _queue(self, runs: list[OwnRun]) -> None:
         self._pending += runs
         if self._wakeup is None:
             self._wakeup = Wakeup()
             self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
             self._thread.start()
         self._wake()
-        return [run.future for run in runs]
 
     def close(self) -> None:
         """Begin to stop the runs and end the processes."""
@@ -233,7 +253,7 @@ class OwnProcesses:
             for _ in range(min(-(-len(pending) // plan.overlap) - starting, plan.size() - counted)):
                 self._start_process()
 
-    def _give(self, process: _Process, run: _Run, now: Nanoseconds) -> None:
+    def _give(self, process: _Process, run: OwnRun, now: Nanoseconds) -> None:
         if not run.future.set_running_or_notify_cancel():
             return
         if run.request is None:
@@ -291,6 +311,9 @@ class OwnProcesses:
     def _enforce_limits(self, process: _Process, now: Nanoseconds) -> None:
         """Stop the runs that are overdue or unwanted: an overlapping one alone if it can, else with its process."""
         for job_id, run in process.runs.items():
+            if run.needs_stop:
+                run.needs_stop = False
+                process.unsent.append(host.Stop(job_id))
             if run.ending is None and (now >= run.deadline or run.future.is_unwanted or self._is_closing):
                 assert run.request is not None
                 run.ending = timed_out(self._plan.timeouts[run.request.function]) if now >= run.deadline else _STOPPED
@@ -342,12 +365,16 @@ class OwnProcesses:
         self._unwatch(process, connection.fileno())
         process.is_retired = True
 
-    def _on_answer(self, process: _Process, answer: host.Stack | host.Done) -> None:
+    def _on_answer(self, process: _Process, answer: host.Stack | host.Done | host.Note) -> None:
         run = process.runs.get(answer.id)
         if run is None:
             return
         if isinstance(answer, host.Stack):
             run.stack = answer.stack
+            return
+        if isinstance(answer, host.Note):
+            if run.on_note is not None:
+                run.on_note(answer.data)
             return
         del process.runs[answer.id]
         if run.ending is None and answer.report:

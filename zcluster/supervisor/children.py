@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -39,7 +40,7 @@ from zcluster.supervisor.restart import (
 from zcluster.system import deployments, run_files
 from zcluster.system import process as system
 from zcluster.system.control import CLEANUP, Commands
-from zcluster.system.deployments import JOBS, Deployment, Report
+from zcluster.system.deployments import JOBS, Declared, Deployment, Report
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
@@ -315,7 +316,8 @@ class Fleet:
         python = ""
         if child.deployment is not None:
             deployments.report_path(self.spec.path, child.name).unlink(missing_ok=True)
-            arguments.append(msgspec.json.encode(child.deployment).decode())
+            brief = msgspec.structs.replace(child.deployment, declared=Declared())  # an argument's size is limited
+            arguments.append(msgspec.json.encode(brief).decode())
             python = child.deployment.python
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
         child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log, python=python)
@@ -552,6 +554,7 @@ class Fleet:
             state = "running" if deployment in self.deployments else "retiring"
         else:
             state = "failed" if report is not None and report.error else "starting"
+        declared = deployment.declared if deployment and state in ("failed", "starting") else current or Declared()
         return {
             **{field: process[field] for field in ("name", "pid", "paused", "restarts", "quick_deaths", "exit")},
             "state": state,
@@ -559,6 +562,9 @@ class Fleet:
             "error": report.error if report is not None and state == "failed" else None,
             "module": deployment and deployment.module,
             "directory": deployment and deployment.directory,
+            "python": deployment and (deployment.python or sys.executable),
+            "services": declared.services,
+            "consumers": msgspec.to_builtins(declared.consumers),
             "env_file": deployment and deployment.env_file,
             "workers": deployment and deployment.workers,
             "max_jobs": deployment and deployment.max_jobs,

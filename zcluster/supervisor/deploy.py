@@ -1,4 +1,4 @@
-"""Deploying job modules: a new job runner replaces the old one only after it has shown that it can start jobs.
+"""Deploying modules: a new job runner replaces the old one only after it has shown that it can run the module.
 
     deploy    start a candidate -> it reports its jobs   -> `deployments.json` is replaced -> the old runner retires
                                 -> it reports an error, exits or takes too long: it is killed, and nothing has changed
@@ -28,7 +28,7 @@ from zcluster.errors import Conflict, Error, InvalidInput, Timeout
 from zcluster.supervisor.children import Child, Fleet, Note
 from zcluster.supervisor.requests import Requests
 from zcluster.system import deployments, run_files
-from zcluster.system.deployments import Deployment, Report
+from zcluster.system.deployments import Declared, Deployment, Report
 
 POLL_NS: Final = 20 * MS
 """The interval at which a candidate's report is looked for."""
@@ -111,23 +111,37 @@ class Deployer:
         if self._fleet.closing:
             raise Conflict(f"cluster {self._fleet.spec.name!r} is shutting down, so {module} was not deployed")
         if report is not None and report.error:
-            raise InvalidInput(f"{report.error}. Nothing was changed\n{report.traceback}".rstrip())
+            kind = Conflict if report.lacks_workers else InvalidInput
+            raise kind(f"{report.error}. Nothing was changed\n{report.traceback}".rstrip())
         if child.process is None:
             raise InvalidInput(f"the job runner ended while importing {module} ({child.exit_text}). {see}")
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
-            raise Timeout(f"importing {module} and its on_start took more than {candidate.timeout_s:g} s. {see}")
+            raise Timeout(f"importing {module} and starting it took more than {candidate.timeout_s:g} s. {see}")
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:
-        """Make the candidate the deployed job runner, and return the reply. Raises: OSError."""
-        new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS)
+        """Make the candidate the deployed job runner, and return the reply. Raises: Conflict, OSError."""
+        declared = Declared(functions=report.functions, services=report.services, consumers=report.consumers)
+        new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS, declared=declared)
+        self._require_exclusive(new)
         replaced = [deployment for deployment in self._fleet.deployments if deployment.module == new.module]
         retiring = self._replace(replaced, [new])
         self._note("deployed", candidate.child, module=new.module)
         described = self._fleet.describe_job_runner(candidate.child)
         return described | {"functions": report.functions, "warnings": report.warnings, "retiring": retiring}
+
+    def _require_exclusive(self, new: Deployment) -> None:
+        """Raises: Conflict, if another deployed module has one of these services or consumers."""
+        path = self._fleet.spec.path
+        for other in self._fleet.deployments:
+            shared = new.declared.exclusive() & deployments.declared_now(path, other).exclusive()
+            if shared and other.module != new.module:
+                raise Conflict(
+                    f"the {min(shared)} is already deployed with {other.module}, so {new.module} was not deployed. "
+                    f"Do not define or import it in both, or first run: {config.command(path)} undeploy {other.module}"
+                )
 
     def _replace(self, old: list[Deployment], new: Iterable[Deployment]) -> list[int]:
         """Save the changed deployments and apply them. Returns: the pids of the job runners that retire."""

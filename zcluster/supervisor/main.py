@@ -377,6 +377,7 @@ class RequestHandlers:
             "version": __version__,
             "processes": [fleet.describe(child) for child in fleet.children.values() if child.kind != JOBS],
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
+            "records_declarations": True,  # `deploy` replaces a supervisor that does not
             "extra_grace_s": fleet.extra_grace_s,
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),

@@ -1,7 +1,7 @@
-"""Deployments: the job modules for which the supervisor keeps a job runner alive, and the files that describe them.
+"""Deployments: the modules for which the supervisor keeps a job runner alive, and the files that describe them.
 
     <cluster>/deployments.json      the deployments; replaced atomically, and kept by `down`
-    <cluster>/run/jobs.N.report     written by job runner N once it is able to start jobs, or has failed to
+    <cluster>/run/jobs.N.report     written by job runner N once it is able to start or has failed to, and at changes
 
 Deployments are not in the store, so a cluster that is restored from a backup has none. The file names the inode of its
 directory, so a copy of the directory has none either: a copy must not send the original's mail a second time.
@@ -30,8 +30,38 @@ GRACE_S: Final = 2.0
 """The default time that running jobs get after SIGTERM; a stopping worker gives any task as much."""
 
 
+class ConsumerReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A consumer as its program sees it. The counts begin at 0 with each start of that program."""
+
+    stream: str
+    group: str
+    function: str
+    members: int  # as declared
+    running: int = 0
+    restarts: int = 0  # of members
+    failures: int = 0  # batches that were not committed
+    last_error: str = ""
+    problem: str = ""  # why it makes no progress, other than a blocking record
+
+    @property
+    def name(self) -> str:
+        return f"{self.stream}/{self.group}"
+
+
+class Declared(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs, services and consumers of a module."""
+
+    functions: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
+    consumers: tuple[ConsumerReport, ...] = ()
+
+    def exclusive(self) -> set[str]:
+        """Name what only one deployed module may have, such as "service Embedder"."""
+        return {*(f"service {name}" for name in self.services), *(f"consumer {one.name}" for one in self.consumers)}
+
+
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
-    """A module of jobs, and the place to import it from."""
+    """An application's module, and the place to import it from."""
 
     module: str
     directory: str  # the working directory, which also comes first on the import path
@@ -44,6 +74,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     # The supervisor fills in the rest.
     number: int = 0
     deployed_ms: int = 0  # wall clock; 0: a candidate, which is not deployed yet
+    declared: Declared = Declared()  # at the deploy; empty if an earlier release made that
 
     @property
     def name(self) -> str:
@@ -51,17 +82,15 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         return f"{JOBS}.{self.number}"
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
+class Report(Declared, frozen=True, kw_only=True):
     """The outcome of a job runner's start: the names of its jobs, services and consumers, or an error."""
 
-    functions: tuple[str, ...] = ()
-    services: tuple[str, ...] = ()
-    consumers: tuple[str, ...] = ()
     serving: bool = False  # all of them have taken over
     retired: bool = False  # its services and consumers take no new work
     warnings: tuple[str, ...] = ()
     error: str = ""
     traceback: str = ""
+    lacks_workers: bool = False  # that is the error
 
 
 class _File(msgspec.Struct, frozen=True):
@@ -128,3 +157,9 @@ def read_report(directory: Path, name: str) -> Report | None:
         return msgspec.json.decode(report_path(directory, name).read_bytes(), type=Report)
     except (OSError, msgspec.MsgspecError):
         return None
+
+
+def declared_now(directory: Path, deployment: Deployment) -> Declared:
+    """Return what a deployment's program reports to run, or else what the module declared when it was deployed."""
+    report = read_report(directory, deployment.name)
+    return deployment.declared if report is None or report.error else report

@@ -1,16 +1,21 @@
-"""`JobsUnderTest`, the object of the fixture `zcluster_jobs`: job runners that end with the test."""
+"""`JobsUnderTest`, the object of the fixture `zcluster_jobs`: jobs, services and consumers that end with the test."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from types import ModuleType
-from typing import Final
+from typing import Any, Final
 
+from zcluster.apps.application import Application
+from zcluster.apps.contents import Contents, find_declarations
+from zcluster.apps.parts import Declaration, declaration_of
 from zcluster.errors import Error, InvalidInput
+from zcluster.jobs import definition
 from zcluster.jobs.info import JobInfo
 from zcluster.jobs.runner import JobRunner
 from zcluster.testing.cluster import ClusterUnderTest
+from zcluster.testing.consumers import ConsumersUnderTest
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural
 
@@ -18,7 +23,7 @@ JOBS_SHOWN: Final = 10
 
 
 class JobsUnderTest:
-    """Runs jobs on the test's cluster, in real worker processes.
+    """Runs jobs, services and consumers on the test's cluster, in real processes.
 
     Attributes:
         cluster: the cluster, for faults.
@@ -30,37 +35,59 @@ class JobsUnderTest:
         self.client = cluster.connect()
         self._test_module = test_module
         self._runners: list[JobRunner] = []
+        self._applications: list[Application] = []
 
-    def run(self, *sources: ModuleType | str | Callable[..., object], skip_delays: bool = False) -> JobRunner:
-        """Run jobs until the test ends.
+    def run(self, *sources: ModuleType | str | Callable[..., object], skip_delays: bool = False) -> Any:
+        """Run jobs, services and consumers until the test ends.
 
         Args:
-            sources: modules, their names, or job functions. By default the module of the test.
+            sources: modules, their names, or decorated functions and classes. By default the module of the test.
             skip_delays: do not wait for `delay`, `at`, `backoff` or `run.sleep`. Rates, schedules and the timeouts of
                 `run.receive` keep their real times.
+        Returns: the `JobRunner`, or None if there are no jobs.
         """
-        if not self.cluster.spec.settings.workers:
+        job_sources: list[ModuleType | Callable[..., object]] = []
+        declarations: dict[Callable[..., object], Declaration] = {}
+        for given in sources or [self._test_module]:
+            source = definition.load_module(given) if isinstance(given, str) else given
+            if isinstance(source, ModuleType):
+                declarations |= (found := find_declarations(source))
+                job_sources += [source] if not found or definition.find_jobs(source) else []
+            elif (declaration := declaration_of(source)) is not None:
+                declarations[source] = declaration
+            else:
+                job_sources.append(source)
+        if job_sources and not self.cluster.spec.settings.workers:
             raise InvalidInput("jobs need workers, and this test's cluster has none; remove workers=0 from its marker")
-        runner = self.client.jobs.run(*sources or [self._test_module], skip_delays=skip_delays)
-        self._runners.append(runner)
-        return runner
+        for running in self._applications:
+            declarations = {key: one for key, one in declarations.items() if key not in running.contents.declarations}
+        if declarations:
+            self._applications.append(Application(self.client, Contents(self._test_module, declarations)).launch())
+        if not job_sources:
+            return None
+        self._runners.append(self.client.jobs.run(*job_sources, skip_delays=skip_delays))
+        return self._runners[-1]
 
     def wait(self, timeout: float = 60, *, allow_failures: bool = False) -> list[JobInfo]:
-        """Wait until no job runs and none can start, and return all jobs, oldest first.
+        """Wait until no job runs or can start, and the consumers have caught up. Return all jobs, oldest first.
 
         Jobs that wait for a time or a signal do not count.
 
         Raises: AssertionError, after `timeout` seconds; if a job waits for a function that `run` was not given; or if
-            a job has failed, unless `allow_failures` is set.
+            a job has failed or a record has used up its attempts, unless `allow_failures` is set.
         """
         __tracebackhide__ = True
-        jobs, previous = self._wait_idle(timeout), None
-        while len(self._runners) > 1 and jobs != previous:  # a job of one runner may have enqueued one for another
-            jobs, previous = self._wait_idle(timeout), jobs
+        consumers = ConsumersUnderTest(self.client, self._applications, timeout)
+        state, previous = (consumers.wait_idle(), self._wait_idle(timeout)), None
+        while (len(self._runners) > 1 or self._applications) and state != previous:  # one may make work for another
+            state, previous = (consumers.wait_idle(), self._wait_idle(timeout)), state
+        jobs = state[1]
         if problems := [problem for queue in self.client.jobs.queues() for problem in queue.problems]:
             raise AssertionError(f"{'; '.join(problems)}. Pass the module of the jobs to zcluster_jobs.run()")
         if not allow_failures and (failed := [job for job in jobs if job.state == "failed"]):
             raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{self._describe(failed)}")
+        if not allow_failures and (failures := list(consumers.failures())):
+            raise AssertionError(escape_lines("\n".join(failures)))
         return jobs
 
     def _wait_idle(self, timeout: float) -> list[JobInfo]:
@@ -94,5 +121,7 @@ class JobsUnderTest:
 
     def close(self) -> None:
         with ExitStack() as stack:
+            for application in self._applications:
+                stack.callback(application.stop)
             for runner in self._runners:
                 stack.callback(runner.stop)

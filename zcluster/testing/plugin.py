@@ -99,7 +99,7 @@ def zcluster_shared(request: pytest.FixtureRequest, _zcluster_session: SharedClu
 
 @pytest.fixture
 def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
-    """Runs jobs until the test ends: on `zcluster_cluster` if the test uses that, or else on `zcluster_shared`."""
+    """Runs jobs, services and consumers: on `zcluster_cluster` if the test uses that, or else on `zcluster_shared`."""
     from zcluster.testing.jobs import JobsUnderTest
 
     own = "zcluster_cluster" in request.fixturenames

@@ -20,7 +20,7 @@ WATCHDOG_S = 180.0
 IN_PROCESS = {
     *("put", "get", "cas", "checkpoint", "backup", "verify", "status", "logs", "ls", "wait"),
     *("kill", "pause", "resume", "stop", "start", "restart", "transfer"),
-    *("jobs", "streams", "mapreduce"),
+    *("deploy", "undeploy", "apps", "jobs", "streams", "mapreduce"),
 }
 
 

@@ -15,7 +15,9 @@ from typing import Any, Final, Literal
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
+from zcluster.platform import Life
 from zcluster.streams.backend import StreamBackend
+from zcluster.streams.groups.blame import Host
 from zcluster.streams.groups.info import GroupInfo, describe
 from zcluster.streams.groups.layout import (
     ROOT,
@@ -108,6 +110,24 @@ def _check_stopped(state: GroupState, action: str) -> None:
             f"{state.keys} has members: {names}. Close them before you {action}; a member that was killed counts "
             "until its ttl has passed"
         )
+
+
+def remove_dead_members(host: Host, keys: Keys) -> Steps[None]:
+    """Delete the keys of the members whose processes are proven dead, as the end of their leases would later."""
+    state = yield from read_state(keys)
+    dead = {id_ for id_, member in state.members.items() if host.life_of_process(member.consumer) is Life.DEAD}
+    if not dead or keys.settings not in state.values:
+        return
+
+    def delete_unchanged(key: str, kv: Any, seconds: float) -> Any:
+        transaction = kv.transaction()
+        transaction.compare(key, state.values[key])
+        transaction.delete(key)
+        return transaction.commit(seconds)
+
+    held = [keys.holder(number) for number, holder in enumerate(state.holders) if holder in dead]
+    for key in (*held, *map(keys.member, dead)):
+        yield partial(delete_unchanged, key)
 
 
 def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int | None) -> Steps[int]:

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.coordination.arguments import checked_timeout
@@ -20,11 +20,19 @@ from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
 
+if TYPE_CHECKING:
+    from zcluster.api import AsyncClient
+
 T = TypeVar("T")
 
 
 class AsyncBatch(BaseBatch["AsyncGroup"]):
     """See Batch."""
+
+    @property
+    def client(self) -> AsyncClient:
+        """See Batch.client."""
+        return cast("AsyncClient", self._group._stream.client)
 
     async def commit(self, timeout: float = 10) -> None:
         """See Batch.commit."""

@@ -11,6 +11,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import time
 import weakref
 from contextlib import suppress
@@ -20,10 +22,13 @@ from typing import Final
 from zcluster import platform
 from zcluster.client.lookup import random_number
 from zcluster.errors import Busy, Error, NoQuorum, Timeout, Unknown
+from zcluster.platform import Life
 from zcluster.system import process
+from zcluster.transport import marks
 
 ERROR_CHARACTERS_MAX: Final = 300
 CAUSES_MAX: Final = 16
+_CONSUMER: Final = re.compile(r"(?P<boot>[^/]*)-(?P<namespace>\d*)/(?P<pid>\d{1,9}):(?P<ticks>\d{1,20})/\w*")
 NOT_COMMITTED: Final = "the consumer asked for the next batch without committing this one"
 
 
@@ -65,13 +70,17 @@ def reason_of(error: BaseException | None) -> str:
 class Host:
     """One member's view of its machine: the time of day, and which members live.
 
-    A lease cannot tell a dead member from one that is stopped or in a long call into C. The kernel can.
+    A lease cannot tell a dead member from one that is stopped or in a long call into C. The kernel can: by the
+    process's id, or in another container by its mark in the cluster's directory (`transport.marks`).
 
     Attributes:
         consumer: This member's name, `BOOT-NAMESPACE/PID:STARTTICKS/NUMBER`.
     """
 
-    def __init__(self) -> None:
+    _directory = ""
+
+    def __init__(self, directory: str = "") -> None:
+        self._directory = directory
         self._machine, self._process = "", ""
         with suppress(OSError, Error):  # without /proc, only the members of this process can be seen
             self._process = process.owner_text()
@@ -79,17 +88,34 @@ class Host:
         self.consumer = f"{self._machine}/{self._process}/{random_number():x}"
         _HOSTS[self.consumer] = self
 
+    @classmethod
+    def of(cls, client: object) -> Host:
+        """Return a host for a blocking or async client, whose store may be elsewhere than in a cluster."""
+        spec = client.systems.store.spec if hasattr(client, "systems") else None
+        return cls("" if spec is None else spec.directory)
+
+    def show_life(self) -> None:
+        """Let members in other containers see that this process lives."""
+        if self._directory:
+            marks.hold(self._directory)
+
     def is_alive(self, consumer: str) -> bool:
         """Whether the member of this name certainly exists. One that this process has dropped does not."""
-        machine, _, rest = consumer.partition("/")
-        owner = rest.partition("/")[0]
-        if machine != self._machine:
-            return False
-        if owner == self._process or not machine:
+        if consumer.rpartition("/")[0] == f"{self._machine}/{self._process}":
             return consumer in _HOSTS
-        pid = owner.partition(":")[0]
-        stat = process.read_stat(int(pid)) if pid.isdecimal() else None
-        return stat is not None and not stat.dead and owner == f"{pid}:{stat.start_ticks}"
+        return self.life_of_process(consumer) is Life.ALIVE
+
+    def life_of_process(self, consumer: str) -> Life:
+        """Return what is proven about the process of the member of this name."""
+        name = _CONSUMER.fullmatch(consumer)
+        if name is None or name["boot"] != self._machine.rpartition("-")[0]:
+            return Life.UNKNOWN
+        pid, ticks, namespace = int(name["pid"]), int(name["ticks"]), name["namespace"]
+        life = platform.life(pid, ticks, namespace)
+        if life is not Life.UNKNOWN or not self._directory:
+            return life
+        mark = marks.path_of(self._directory, pid, ticks, namespace)
+        return marks.life(mark) if os.path.exists(mark) else Life.UNKNOWN  # a member of an earlier release has none
 
     def time_ms(self) -> int:
         return time.time_ns() // 1_000_000

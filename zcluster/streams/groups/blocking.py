@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import Transaction
 from zcluster.coordination.arguments import checked_timeout
@@ -20,6 +20,9 @@ from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
 
+if TYPE_CHECKING:
+    from zcluster.api import Client
+
 T = TypeVar("T")
 
 
@@ -28,6 +31,11 @@ class Batch(BaseBatch["Group"]):
 
     Commit it before you ask the group for the next one. Otherwise it counts as failed, and its records come again.
     """
+
+    @property
+    def client(self) -> Client:
+        """The client of the batch's group."""
+        return cast("Client", self._group._stream.client)
 
     def commit(self, timeout: float = 10) -> None:
         """Mark the records as processed. Does nothing if the batch is already committed.

@@ -23,7 +23,8 @@ G = TypeVar("G")
 PARTITIONS_MAX: Final = 256
 
 
-def _check_options(options: Options, stream: str) -> None:
+def check_options(options: Options, stream: str) -> None:
+    """Check the options of a group of this stream. Raises: WrongType, InvalidInput."""
     if options.partitions is not None and checked_number(options.partitions, "partitions", 1) > PARTITIONS_MAX:
         raise InvalidInput(f"a group has at most {PARTITIONS_MAX} partitions, not {options.partitions}")
     checked_number(options.attempts, "attempts", 1)
@@ -104,7 +105,7 @@ class BaseGroup:
 
     def __init__(self, stream: BaseStream, name: str, options: Options) -> None:
         self.name = checked_name(name, "the name of a group")
-        _check_options(options, stream.name)
+        check_options(options, stream.name)
         self._stream = stream
         self._keys = Keys(stream.name, self.name)
         self._options = options

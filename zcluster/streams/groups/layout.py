@@ -109,10 +109,14 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Presence(msgspec.Struct, frozen=True):
-    """A live member. It raises `requests` each time that it asks the others for partitions."""
+    """A live member. It raises `requests` each time that it asks the others for partitions.
+
+    `consumer` is as in a Holder. Earlier releases do not write it.
+    """
 
     name: str
     requests: int = 0
+    consumer: str = ""
 
 
 class SlowBatch(msgspec.Struct, frozen=True):

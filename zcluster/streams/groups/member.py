@@ -127,7 +127,7 @@ class Member:
         self._keys = keys
         self._options = options
         self._clock = clock
-        self._host = host or Host()
+        self._host = host or Host.of(client)
         self._ttl = options.ttl
         self._state: GroupState | None = None  # as last read; None until the group is opened
         self._lease: Any = None
@@ -313,6 +313,7 @@ class Member:
             yield from self._release_all(expired)
             yield lambda kv, seconds: expired.revoke(timeout=seconds)
         self._forget(self._held.values())
+        self._host.show_life()
         self._lease = yield lambda kv, seconds: kv.lease(self._ttl, timeout=seconds)
 
     def _lengthen_lease(self, delivery: Delivery) -> None:
@@ -334,7 +335,7 @@ class Member:
         self._adopt(state)
         me = self._lease.id
         if me not in state.members:
-            yield from self._announce(Presence(holder_name(None)), joining=True)
+            yield from self._announce(Presence(holder_name(None), consumer=self._host.consumer), joining=True)
             return False
         for held in self._held.values():
             held.cursor = max(held.cursor, state.offsets[held.number])

@@ -1,0 +1,240 @@
+"""`deploy`, `undeploy` and `apps` with consumers, on one cluster without workers that the tests share."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from tests.depth import PACE_S, SEED, deep
+from tests.e2e.cli.commands import COMMAND, z, z_json
+from tests.e2e.supervisor.conftest import started_below
+from tests.polling import until
+from zcluster.admin import lifecycle
+from zcluster.admin.cluster import Cluster
+from zcluster.api import Client
+from zcluster.errors import Error
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 120
+LEDGER = """
+import os, time
+import zcluster
+
+VERSION = {version!r}
+
+@zcluster.consumer("orders", group="billing", partitions={partitions}, members=2, batch_size=5, attempts=100, ttl=600)
+def bill(batch):
+    with batch.transaction() as step:
+        for record in batch:
+            step.increment(f"applied/{{record.offset}}")
+            step.put(f"version/{{record.offset}}", VERSION.encode())
+        batch.client.stream("invoices").append_all([(one.key, one.value) for one in batch], transaction=step)
+        time.sleep(0.005)
+
+@zcluster.consumer("invoices", group="counting", ttl=600, attempts=100)
+async def count(batch):
+    async with batch.transaction() as step:
+        step.increment("invoices", len(batch))
+"""
+UNRULY = """
+import os, time
+import zcluster
+
+@zcluster.consumer("input", group="unruly", attempts=1, dead_letters="input.bad", batch_size=1, timeout=2, ttl=600)
+def unruly(batch):
+    if batch[0].value == b"raise":
+        raise ValueError("a bad record")
+    if batch[0].value == b"crash":
+        os._exit(7)
+    while batch[0].value == b"hang":
+        time.sleep(1)
+
+@zcluster.consumer("input", group="stuck", batch_size=1)
+def stuck(batch):
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+
+@zcluster.consumer("input", group="calm")
+def calm(batch):
+    print("calm has seen", len(batch))
+"""
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    home = tmp_path_factory.mktemp("home")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("ZCLUSTER_HOME", str(home))
+        cluster, _ = lifecycle.up("default", {"nodes": 1, "workers": 0}, WAIT_S)
+    yield cluster
+    cluster.down(purge=True)
+    assert started_below(home) == []
+
+
+@pytest.fixture
+def client(shared: Cluster, private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """A client of the shared cluster, which is empty. The current directory is the test's."""
+    monkeypatch.setenv("ZCLUSTER_HOME", str(shared.directory.parent))
+    monkeypatch.chdir(tmp_path)
+    with shared.connect() as connected:
+        yield connected
+        z("undeploy")
+        until(lambda: not shared.control.call("status")["job_runners"])
+        for stream in connected.streams():
+            connected.stream(stream.name).delete()
+        for prefix in ("applied/", "version/", "invoices"):
+            connected.kv.delete_prefix(prefix)
+
+
+def deploy(version: str, partitions: int = 4) -> dict[str, Any]:
+    Path(version).mkdir()
+    Path(version, "ledger.py").write_text(LEDGER.format(version=version, partitions=partitions))
+    return z_json("deploy", f"{version}/ledger.py")
+
+
+def consumer(group: str) -> dict[str, Any]:
+    (deployed,) = z_json("apps")["apps"]
+    return next(one for one in deployed["consumers"] if one["group"] == group)
+
+
+def version_that_bills(client: Client) -> bytes | None:
+    key = f"version/{client.stream('orders').append(b'order')}"
+    until(lambda: client.kv.get(key))
+    return client.kv.get(key)
+
+
+def test_a_module_of_consumers_is_deployed_replaced_and_undeployed(client: Client, tmp_path: Path) -> None:
+    assert "Nothing is deployed" in z("apps").stdout
+    assert [one["function"] for one in deploy("v1")["consumers"]] == ["ledger:count", "ledger:bill"]
+    assert version_that_bills(client) == b"v1"
+    until(lambda: consumer("billing")["running"] == 2 and client.kv.get("invoices") == b"1")
+    shown = z("apps").stdout
+    assert "orders/billing (ledger:bill): 2 of 2 members, lag 0" in shown and str(tmp_path) in shown
+
+    assert deploy("v2", partitions=3)["serving"]
+    assert version_that_bills(client) == b"v2"
+    assert len(client.stream("orders").group("billing").info().partitions) == 3
+
+    assert z_json("undeploy", "ledger")["undeployed"] == ["ledger"]
+    client.stream("orders").append(b"waits")
+    until(lambda: not client.stream("orders").group("billing").info().members)
+    assert client.stream("orders").group("billing").lag() == 1
+
+
+def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> None:
+    Path("twin.py").write_text(LEDGER.format(version="twin", partitions=4))
+    with client.stream("orders").group("billing", partitions=2) as group:
+        with suppress(TimeoutError):
+            group.next(0)
+        assert "has partitions=4, but its group has 2" in z_json("deploy", "twin", code=2)["error"]["message"]
+    pid = deploy("v1")["pid"]
+    assert "already deployed with ledger" in z_json("deploy", "twin", code=6)["error"]["message"]
+    Path("mail.py").write_text("import zcluster\n@zcluster.job\ndef send(): pass")
+    assert "has no workers" in z_json("deploy", "mail", code=6)["error"]["message"]
+    assert [one["pid"] for one in z_json("apps")["apps"]] == [pid]
+    assert version_that_bills(client) == b"v1"
+
+
+def test_a_consumer_that_raises_crashes_or_hangs_stops_nothing_else(client: Client) -> None:
+    Path("unruly.py").write_text(UNRULY)
+    pid = z_json("deploy", "unruly")["pid"]
+    stream = client.stream("input")
+    stream.append_all([b"raise", b"fine", b"crash", b"hang", b"fine"])
+    until(lambda: stream.group("unruly").lag() == stream.group("calm").lag() == 0)
+    assert [record.value for record in client.stream("input.bad").read()] == [b"raise", b"crash", b"hang"]
+    until(lambda: "took more than 2 s at offset 3" in consumer("unruly")["last_error"])
+    assert consumer("stuck")["lag"] == 5 and z_json("apps")["apps"][0]["pid"] == pid
+    log = z("logs", "jobs", "-n", "200").stdout
+    assert all(text in log for text in ("ValueError: a bad record", "exit code 7", "time.sleep(1)", "calm has seen"))
+    Path("go").touch()
+
+
+def test_consumers_come_back_after_down_and_up_and_an_interrupted_batch_uses_no_attempt(
+    client: Client, shared: Cluster
+) -> None:
+    Path("slow.py").write_text(
+        "import os, pathlib, time, zcluster\n"
+        "@zcluster.consumer('input', group='slow', attempts=1, dead_letters='input.bad', ttl=600)\n"
+        "def slow(batch):\n"
+        "    with batch.transaction() as step:\n"
+        "        pathlib.Path('began').touch()\n"
+        "        while not os.path.exists('go'): time.sleep(0.02)\n"
+        "        step.put('applied/attempt', b'%d' % batch.attempt)\n"
+    )
+    z("deploy", "slow", "--grace", "0.1s")
+    client.stream("input").append(b"record")
+    until(Path("began").exists)
+    z("down")
+    (stopped,) = z_json("apps")["apps"]
+    assert (stopped["state"], stopped["consumers"][0]["group"]) == ("stopped", "slow")
+    Path("go").touch()
+    z("up")
+    until(lambda: client.stream("input").group("slow").lag() == 0)
+    assert client.kv.get("applied/attempt") == b"1"
+
+
+def test_the_foreground_follows_edits_and_records_no_deployment(client: Client) -> None:
+    Path("ledger.py").write_text(LEDGER.format(version="v1", partitions=4))
+    command = [*COMMAND, "deploy", "ledger", "--reload", "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None and "billing" in process.stdout.readline()
+            assert version_that_bills(client) == b"v1" and z_json("apps")["apps"] == []
+            Path("edit").write_text(LEDGER.format(version="v2", partitions=4))
+            Path("edit").rename("ledger.py")
+            assert "billing" in process.stdout.readline()
+            assert version_that_bills(client) == b"v2"
+        finally:
+            process.terminate()
+    assert process.returncode == 0 and not client.stream("orders").group("billing").info().members
+
+
+def test_no_record_is_lost_or_applied_twice_under_random_kills_and_deploys(client: Client, shared: Cluster) -> None:
+    chance, orders, done = random.Random(SEED), client.stream("orders"), threading.Event()
+
+    def produce() -> None:
+        while not done.wait(max(PACE_S, 0.05)):
+            with suppress(Error):  # the record may be there or not, so the stream's end counts
+                orders.append_all([(f"key{number}", b"order") for number in range(5)])
+
+    def kill_below_the_program(depth: int) -> None:
+        with suppress(psutil.Error, IndexError):
+            process = psutil.Process(z_json("apps")["apps"][0]["pid"] or 2**22 + 1)
+            for _ in range(depth):
+                process = chance.choice(process.children())
+            os.kill(process.pid, signal.SIGKILL)
+
+    faults = [
+        lambda: kill_below_the_program(0),
+        lambda: kill_below_the_program(1),  # the fork server
+        *[lambda: kill_below_the_program(2)] * 3,  # a member
+        *[lambda: deploy(f"v{chance.random()}".replace(".", ""), chance.choice([3, 4]))] * 2,
+        lambda: (z("kill", "n1"), z("start", "n1")),
+    ] * deep(1)
+    chance.shuffle(faults)
+    deploy("first")
+    producer = threading.Thread(target=produce)
+    producer.start()
+    try:
+        for fault in faults:
+            fault()
+            key = f"applied/{orders.info().end}"
+            until(lambda key=key: client.kv.get(key))
+    finally:
+        done.set()
+        producer.join()
+    until(lambda: orders.group("billing").lag() == 0 == client.stream("invoices").group("counting").lag())
+    end = orders.info().end
+    assert client.kv.list("applied/") == {f"applied/{offset}": b"1" for offset in range(end)}
+    assert client.stream("invoices").info().end == end == int(client.kv.get("invoices") or 0)

@@ -1,0 +1,243 @@
+"""`ConsumerPart`: keeps the members of one consumer alive, and knows their state.
+
+On a cluster, each member is a process of the program's own (`jobs.processes`). With the store in etcd there are no such
+processes, so each member is a thread, which cannot be interrupted.
+"""
+
+from __future__ import annotations
+
+import math
+import pickle
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from zcluster.apps import consuming
+from zcluster.apps.consumers import Consumer
+from zcluster.apps.consuming import LOGGER, MemberLoop, Note
+from zcluster.apps.parts import Host, Part, on_thread
+from zcluster.base.types import SECOND
+from zcluster.config import ClusterSpec
+from zcluster.coordination.steps import is_outage
+from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported
+from zcluster.jobs import host as job_host
+from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
+from zcluster.streams.groups.partition import backoff_s
+from zcluster.system import deployments
+from zcluster.system.deployments import ConsumerReport
+from zcluster.tasks.shipping.program import Program
+from zcluster.text.escaping import escape, escape_lines
+
+HANDOVER_S: Final = 30.0
+"""The least time that a batch in hand gets after a deploy. The successor cannot serve its partition meanwhile."""
+SLOW_S: Final = 60.0
+"""A batch that takes longer is reported, unless the consumer has a timeout."""
+DEATHS_MIN: Final = 3
+"""A member that has died this often in a row, without a commit or a quiet period between, is reported."""
+TICK_S: Final = 1.0
+
+
+@dataclass(eq=False)
+class _Slot:
+    """One member and its successors. Times are monotonic.
+
+    Attributes:
+        life: the future of the current member; None between two members.
+        leave, interrupt: end the current member after its batch, or at once.
+        began_at: the start of the batch in hand, which is at `place`.
+    """
+
+    life: Future[Any] | None = None
+    leave: Callable[[], object] = lambda: None
+    interrupt: Callable[[], object] = lambda: None
+    start_at: float = 0.0
+    began_at: float = math.inf
+    place: str = ""
+    deaths: int = 0
+    problem: str = ""
+    is_open: bool = False
+    is_leaving: bool = False
+    is_overdue: bool = False
+
+
+class ConsumerPart(Part):
+    """Raises: NotSupported, for a timeout without a cluster."""
+
+    def __init__(self, consumer: Consumer, function: Callable[..., object], host: Host) -> None:
+        super().__init__()
+        self.consumer = consumer
+        self._function = function
+        self._host = host
+        self._spec: ClusterSpec | None = host.client.systems.tasks.spec
+        self._slots = [_Slot() for _ in range(consumer.members)]
+        self._changed = threading.Condition()
+        self._is_draining = False
+        self._give_up_at = math.inf
+        self._restarts = self._failures = 0
+        self._last_error = ""
+        self._processes: OwnProcesses | None = None
+        if self._spec is not None:
+            target = function if host.program is None else host.module
+            serve = partial(consuming.serve, pickle.dumps(host.client.for_jobs()), consumer, target, host.set_up)
+            plan = Plan(serve, {consumer.name: 0}, lambda: consumer.members, runs_max=1)
+            self._processes = OwnProcesses(self._spec, host.program or Program.current(), plan)
+        elif consumer.timeout:
+            raise NotSupported(f"the consumer {consumer.name} has a timeout, which needs a cluster; leave it out")
+
+    # -- starting -----------------------------------------------------------------------------------------------------
+    def prepare(self) -> None:
+        self._check_partitions()
+        if self._processes is None:
+            self._host.set_up()
+            return
+        try:
+            self._processes.submit([None])[0].result()
+        except NotReady as error:
+            raise InvalidInput(f"the consumer {self.consumer.name} cannot start: {error}") from error
+
+    def _check_partitions(self) -> None:
+        """Raises: Conflict, if the number of partitions is to change while members run that a deploy does not end."""
+        consumer, wanted = self.consumer, self.consumer.options.partitions
+        deployed = () if self._spec is None else deployments.read_valid(self._spec.path)
+        if wanted is None or any(f"consumer {consumer.name}" in one.declared.exclusive() for one in deployed):
+            return
+        try:
+            group = self._host.client.stream(consumer.stream).group(consumer.group).info()
+        except Error as error:
+            if is_outage(error):
+                return
+            raise
+        if group.members and len(group.partitions) != wanted:
+            raise Conflict(
+                f"the consumer {consumer.name} has partitions={wanted}, but its group has {len(group.partitions)} and "
+                f"these members: {', '.join(group.members)}; stop them, or keep the number"
+            )
+
+    def _start(self, slot: _Slot) -> None:
+        slot.is_leaving = slot.is_overdue = False
+        if self._processes is None:
+            loop = MemberLoop(self._host.client, self.consumer, self._function, partial(self._on_note, slot))
+            slot.life, slot.leave = on_thread(loop.run), loop.leave
+            slot.interrupt = partial(self._abandon, slot)
+        else:
+            request = job_host.Start(self.consumer.name, "member", b"")
+            run = self._processes.submit_lasting(request, lambda data: self._on_note(slot, consuming.decode_note(data)))
+            slot.life, slot.leave, slot.interrupt = run.future, run.ask_to_end, partial(run.future.cancel, running=True)
+        slot.life.add_done_callback(partial(self._on_end, slot))
+
+    # -- keeping the members alive ------------------------------------------------------------------------------------
+    def run(self) -> None:
+        with self._changed:
+            while not self._is_draining or any(slot.life is not None for slot in self._slots):
+                now = time.monotonic()
+                due = min([self._tend(slot, now) for slot in self._slots])
+                self._changed.wait(min(due - now, TICK_S))
+
+    def _tend(self, slot: _Slot, now: float) -> float:
+        """Start or interrupt a member if that is due, and return the next time at which it may be."""
+        if slot.life is None:
+            if self._is_draining or now < slot.start_at:
+                return math.inf if self._is_draining else slot.start_at
+            self._start(slot)
+        timeout_s = self.consumer.timeout / SECOND or math.inf
+        if now < (limit := min(slot.began_at + timeout_s, self._give_up_at)):
+            return min(limit, now + timeout_s)
+        slot.is_overdue = now >= slot.began_at + timeout_s
+        slot.interrupt()
+        return now if slot.life is None else math.inf
+
+    def _abandon(self, slot: _Slot) -> None:
+        """Stop waiting for a thread, but not while it has no batch: it is about to give up its partitions then."""
+        if slot.began_at < math.inf or time.monotonic() > self._give_up_at + TICK_S:
+            slot.life = None
+
+    def _on_note(self, slot: _Slot, note: Note) -> None:
+        with self._changed:
+            if note.event == "leaving":
+                slot.is_leaving = True
+                self._changed.notify_all()
+            elif note.event == "opened":
+                slot.is_open = True
+                self.serving.set()
+            elif note.event == "problem":
+                if note.text != slot.problem:
+                    LOGGER.warning("consumer %s keeps trying: %s", escape(self.consumer.name), escape(note.text))
+                slot.problem = note.text
+            else:
+                slot.problem = ""
+                slot.began_at, slot.place = (time.monotonic(), note.text) if note.event == "began" else (math.inf, "")
+                if note.event == "failed":
+                    self._failures, self._last_error = self._failures + 1, note.text
+                elif note.event != "began":
+                    slot.deaths = 0
+
+    def _on_end(self, slot: _Slot, life: Future[Any]) -> None:
+        with self._changed:
+            error = None if life.cancelled() else life.exception()
+            if not self._is_draining and not isinstance(error, Closed):
+                self._count_death(slot, error)
+            slot.life, slot.began_at, slot.place, slot.is_open = None, math.inf, "", False
+            slot.start_at = time.monotonic() + backoff_s(slot.deaths)
+            self._changed.notify_all()
+
+    def _count_death(self, slot: _Slot, error: BaseException | None) -> None:
+        reason = f"its batch took more than {self.consumer.timeout / SECOND:g} s" if slot.is_overdue else str(error)
+        self._last_error = f"{reason} at {slot.place}" if slot.place else reason
+        self._restarts += 1
+        self._failures += bool(slot.place)
+        slot.deaths += 1
+        if isinstance(error, NotReady):
+            slot.problem = f"a member cannot start: {error}"
+        text = f"{self._last_error}\n{error.traceback if isinstance(error, NotReady) else ''}".rstrip()
+        LOGGER.warning("consumer %s starts a member again: %s", escape(self.consumer.name), escape_lines(text))
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def drain(self) -> None:
+        with self._changed:
+            self._end_by(time.monotonic() + max(HANDOVER_S, self._host.grace_s, self.consumer.timeout / SECOND))
+            self._changed.wait_for(lambda: all(slot.life is None or slot.is_leaving for slot in self._slots))
+
+    def stop(self) -> None:
+        with self._changed:
+            self._end_by(time.monotonic())
+
+    def _end_by(self, moment: float) -> None:
+        self._is_draining, self._give_up_at = True, min(self._give_up_at, moment)
+        for slot in self._slots:
+            if slot.life is not None:
+                slot.leave()
+        self._changed.notify_all()
+
+    def close(self) -> None:
+        if self._processes is not None:
+            self._processes.close()
+            self._processes.wait_closed()
+
+    # -- telling ------------------------------------------------------------------------------------------------------
+    def report(self) -> ConsumerReport:
+        consumer, function = self.consumer, self._function
+        with self._changed:
+            return ConsumerReport(
+                stream=consumer.stream,
+                group=consumer.group,
+                function=f"{function.__module__}:{function.__qualname__}",
+                members=consumer.members,
+                running=sum(slot.is_open for slot in self._slots),
+                restarts=self._restarts,
+                failures=self._failures,
+                last_error=self._last_error,
+                problem=next(filter(None, map(self._problem, self._slots)), ""),
+            )
+
+    def _problem(self, slot: _Slot) -> str:
+        if slot.problem:
+            return slot.problem
+        if slot.deaths >= DEATHS_MIN:
+            return f"a member keeps dying: {self._last_error}"
+        if not self.consumer.timeout and time.monotonic() - slot.began_at > SLOW_S:
+            return f"the batch at {slot.place} has taken more than {SLOW_S:g} s; to limit that, set timeout="
+        return ""

@@ -1,0 +1,82 @@
+"""The decorator `zcluster.consumer`. It only attaches a declaration; `consumer_part` runs the members."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, TypeVar
+
+from zcluster.apps.parts import Declaration, Host, Kind, Part, declare
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.jobs.options import Duration, checked_limit
+from zcluster.streams.arguments import checked_name, checked_number
+from zcluster.streams.groups.handle import check_options
+from zcluster.streams.groups.member import Options
+
+F = TypeVar("F", bound=Callable[[Any], object])
+
+
+@dataclass(frozen=True)
+class Consumer(Declaration):
+    """The checked arguments of `consumer`. `timeout` is in nanoseconds, and 0 means none."""
+
+    kind: ClassVar[Kind] = "consumer"
+    name: str
+    stream: str
+    group: str
+    members: int
+    timeout: int
+    options: Options
+
+    def part(self, target: Callable[..., object], host: Host) -> Part:
+        from zcluster.apps.consumer_part import ConsumerPart  # a program that only imports the module needs none of it
+
+        return ConsumerPart(self, target, host)
+
+
+def consumer(
+    stream: str,
+    /,
+    *,
+    group: str,
+    partitions: int | None = None,
+    members: int = 1,
+    attempts: int = 3,
+    dead_letters: str | None = None,
+    batch_size: int = 256,
+    ttl: float = 10,
+    timeout: Duration | None = None,
+) -> Callable[[F], F]:
+    """Mark a function, or an `async def`, to be called with each batch of a consumer group. `zcluster deploy` runs it.
+
+    A return commits the batch, unless the function has used `batch.transaction()`. An exception uses up an attempt.
+    The function can still be called directly. See docs/consumer-groups.md.
+
+    Args:
+        group: the name under which the progress is stored.
+        members: the number of processes. It cannot exceed `partitions`.
+        timeout: the seconds, or the timedelta, after which a batch is interrupted and uses up an attempt.
+        partitions, attempts, dead_letters, batch_size, ttl: see `Stream.group`.
+    Raises: InvalidInput, WrongType.
+    """
+    options = Options(partitions, attempts, dead_letters, batch_size, ttl)
+    check_options(options, checked_name(stream))
+    checked_name(group, "the name of a group")
+    if checked_number(members, "members", 1) > (partitions or 1):
+        raise InvalidInput(f"each member needs a partition, so members={members} needs partitions={members} or more")
+    declaration = Consumer(f"{stream}/{group}", stream, group, members, checked_limit("timeout", timeout), options)
+    return partial(_decorate, declaration)
+
+
+def _decorate(declaration: Consumer, function: F) -> F:
+    if not inspect.isfunction(function):
+        raise WrongType(f"zcluster.consumer decorates a function, not {function!r}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise WrongType(f"{function.__name__} is a generator, so a call would not run it; remove its `yield`")
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise WrongType(f"zcluster.consumer calls {function.__name__} with one argument, a batch: {error}") from None
+    return declare(function, declaration)

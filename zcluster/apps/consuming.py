@@ -1,0 +1,216 @@
+"""One member of a deployed consumer: the loop that calls its function, in a process or a thread of its own."""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import logging
+import pickle
+import socket
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import msgspec
+
+from zcluster.apps.consumers import Consumer
+from zcluster.apps.contents import find_declarations
+from zcluster.base.types import SECOND
+from zcluster.coordination.steps import is_outage, run
+from zcluster.errors import Closed, Error, InvalidInput, LeaseExpired, Timeout, WrongType
+from zcluster.jobs import event_loop, host, stacks
+from zcluster.platform import peers
+from zcluster.streams.groups import admin
+from zcluster.streams.groups.blame import Host, reason_of
+from zcluster.streams.groups.handle import BaseBatch, BaseGroup
+from zcluster.streams.groups.layout import Keys
+from zcluster.streams.groups.partition import backoff_s
+from zcluster.tasks import interrupt
+from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.text.escaping import escape, escape_lines
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+
+Function = Callable[[Any], Any]
+
+IDLE_S: Final = 5.0
+"""A member that has waited this long for a batch without an error has no problem any more."""
+
+LOGGER: Final = logging.getLogger("zcluster.consumers")
+
+
+class Note(msgspec.Struct, array_like=True, frozen=True):
+    """A member's news for its `ConsumerPart`. `text` is the reason of a failure or a problem."""
+
+    event: Literal["opened", "idle", "began", "committed", "failed", "problem", "leaving"]
+    text: str = ""
+
+
+decode_note: Final = msgspec.msgpack.Decoder(Note).decode
+
+
+class MemberLoop:
+    """Consumes until `leave` is called. It outlasts outages, and errors of the group and of the function."""
+
+    def __init__(self, client: Client, consumer: Consumer, function: Function, tell: Callable[[Note], None]) -> None:
+        self._client = client
+        self._consumer = consumer
+        self._function = function
+        self._tell = tell
+        self._group: BaseGroup | None = None
+        self._leaving = threading.Event()
+        self._errors = 0
+        self._forks = liveness.forks
+
+    def leave(self) -> None:
+        """Begin no further batch. For any thread."""
+        self._leaving.set()
+        if self._group is not None:
+            self._group.stop()
+        self._tell(Note("leaving"))
+
+    def run(self) -> None:
+        """Raises: Closed, if the client is closed; Interrupted."""
+        keys = Keys(self._consumer.stream, self._consumer.group)
+        while not self._leaving.is_set():
+            try:
+                run(self._client.kv, admin.remove_dead_members(Host.of(self._client), keys))
+                if inspect.iscoroutinefunction(self._function):
+                    event_loop.run(self._consume_async())
+                else:
+                    self._consume()
+            except Closed:
+                if not self._leaving.is_set():
+                    raise
+            except Error as error:
+                self._pause_after(error)
+
+    def _pause_after(self, error: Error) -> None:
+        self._errors += 1
+        if not is_outage(error):  # `status` reports an outage anyway
+            self._tell(Note("problem", str(error)))
+        self._leaving.wait(backoff_s(self._errors))
+
+    def _consume(self) -> None:
+        consumer = self._consumer
+        self._group = group = self._client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
+        with group:
+            self._tell(Note("opened"))
+            while not self._leaving.is_set():
+                try:
+                    batch = group.next(IDLE_S)
+                except Timeout:
+                    self._tell(Note("idle"))
+                    continue
+                if not self._leaving.is_set():
+                    with self._attempt(batch):
+                        _check_result(self._function, self._function(batch))
+                        if self._may_commit(batch):
+                            batch.commit()
+
+    async def _consume_async(self) -> None:
+        consumer, client = self._consumer, self._client.aio
+        self._group = group = client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
+        async with group:
+            self._tell(Note("opened"))
+            while not self._leaving.is_set():
+                try:
+                    batch = await group.next(IDLE_S)
+                except Timeout:
+                    self._tell(Note("idle"))
+                    continue
+                if not self._leaving.is_set():
+                    with self._attempt(batch):
+                        await self._function(batch)
+                        if self._may_commit(batch):
+                            await batch.commit()
+
+    def _may_commit(self, batch: BaseBatch[Any]) -> bool:
+        """Return whether a return of the function commits. After a transaction that has failed, it does not."""
+        if liveness.forks != self._forks:
+            exit_fork()
+        return batch._delivery.error is None and not interrupt.requested
+
+    @contextmanager
+    def _attempt(self, batch: BaseBatch[Any]) -> Iterator[None]:
+        """Report a batch and its outcome, and give the group the reason of a failure. Raises: only an interruption."""
+        delivery, began, self._errors = batch._delivery, time.monotonic_ns(), 0
+        place = f"offset {batch[0].offset} of partition {batch.partition}"
+        self._tell(Note("began", place))
+        try:
+            yield
+        except BaseException as error:
+            if liveness.forks != self._forks:
+                exit_fork(error)
+            delivery.error = error if isinstance(error, Exception) else RuntimeError(f"the function raised {error!r}")
+            if not isinstance(error, LeaseExpired) and not interrupt.requested:
+                self._log(f"has failed at {place}", error)
+            elif interrupt.requested and not delivery.committed:
+                self._log(f"is interrupted at {place}", error)
+        if interrupt.requested:
+            is_overdue = 0 < self._consumer.timeout <= time.monotonic_ns() - began
+            overdue = RuntimeError(f"the batch took more than {self._consumer.timeout / SECOND:g} s")
+            delivery.error = overdue if is_overdue else KeyboardInterrupt()  # the latter uses up no attempt
+            raise interrupt.Interrupted
+        self._tell(Note("committed") if delivery.committed else Note("failed", reason_of(delivery.error)))
+
+    def _log(self, outcome: str, error: BaseException) -> None:
+        trace = stacks.without_own_frames("".join(traceback.format_exception(error)))
+        LOGGER.warning("consumer %s %s\n%s", escape(self._consumer.name), outcome, escape_lines(trace.rstrip()))
+
+
+def _check_result(function: Function, result: object) -> None:
+    """Refuse to commit for a plain wrapper that has only created the coroutine or generator which does the work."""
+    if inspect.iscoroutine(result) or inspect.isgenerator(result):
+        result.close()
+    elif not inspect.isawaitable(result) and not inspect.isasyncgen(result):
+        return
+    raise WrongType(
+        f"{function.__name__} has returned {result!r} without running it; make it an `async def` that awaits"
+    )
+
+
+def serve(store: bytes, consumer: Consumer, function: Function | str, set_up: Callable[[], None], address: str) -> None:
+    """The one task of a member's process; see `jobs.host` for the other kind. It ends with the member.
+
+    Args:
+        store: a pickled client.
+        function: the consumer's function; or, in a fork of the program, the name of the application's module.
+    """
+    set_up()
+    if isinstance(function, str):
+        function = _find_function(function, consumer)
+    with pickle.loads(store) as client, peers.connect(address) as connection:
+        requests = host.requests(connection)
+        if (start := next(requests, None)) is None:
+            return
+        loop = MemberLoop(client, consumer, function, partial(_send_note, connection, start.id))
+        threading.Thread(target=_leave_on_request, args=(requests, loop), name="zcluster-member", daemon=True).start()
+        loop.run()
+        with suppress(ConnectionError):
+            rp.send(connection, rp.encode(host.Done(start.id, b"left")), None)
+
+
+def _find_function(module: str, consumer: Consumer) -> Function:
+    for target, declaration in find_declarations(importlib.import_module(module)).items():
+        if (declaration.kind, declaration.name) == (consumer.kind, consumer.name):
+            return target
+    raise InvalidInput(f"{module} has changed on disk, and has no consumer {consumer.name} any more; deploy it again")
+
+
+def _send_note(connection: socket.socket, run_id: str, note: Note) -> None:
+    with suppress(OSError):  # the program has died, and this process is about to
+        rp.send(connection, rp.encode(host.Note(run_id, msgspec.msgpack.encode(note))), None)
+
+
+def _leave_on_request(requests: Iterator[object], loop: MemberLoop) -> None:
+    with suppress(OSError):
+        next(requests, None)
+    loop.leave()
