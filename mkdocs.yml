@@ -23,6 +23,7 @@ nav: # in the order of docs/README.md
       - docs/sharing.md
       - docs/job-controls.md
       - docs/deploying.md
+      - docs/job-runners.md
       - docs/job-monitoring.md
       - docs/command-line.md
       - docs/faults.md

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
-    from zcluster import objects
+    from zcluster import apps, objects
     from zcluster.actors.backend import ActorFuture
     from zcluster.actors.handle import ActorHandle
     from zcluster.actors.items import Items
@@ -125,6 +125,7 @@ __all__ = [
     "WrongCluster",
     "WrongType",
     "__version__",
+    "apps",
     "bounded",
     "connect",
     "consumer",
@@ -171,8 +172,8 @@ if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any 
             raise AttributeError(f"module 'zcluster' has no attribute {name!r}")
         import importlib
 
-        if name == "objects":
-            return importlib.import_module("zcluster.objects")
+        if name in ("apps", "objects"):
+            return importlib.import_module(f"zcluster.{name}")
         value = getattr(importlib.import_module(_MODULES.get(name, "zcluster.errors")), name)
         globals()[name] = value
         return value

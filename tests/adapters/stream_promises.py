@@ -7,6 +7,7 @@ import pickle
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import ModuleType
 
 import pytest
 
@@ -227,6 +228,43 @@ def dead_letters(client: zcluster.Client) -> None:
                 committed += offsets(batch)
     assert committed == [0, 2]
     assert [record.key for record in dead.read()] == ["key-1"]
+
+
+def consumers_of(stream: str, *, timeout: float | None = None) -> ModuleType:
+    """Return a module with a blocking and an async consumer that count the records of a stream."""
+
+    @zcluster.consumer(stream, group="blocking", partitions=2, members=2, timeout=timeout)
+    def count(batch):
+        if batch.attempt == 1:
+            raise ValueError("each batch fails at first")
+        with batch.transaction() as step:
+            step.increment(f"{stream}/blocking", len(batch))
+
+    @zcluster.consumer(stream, group="async")
+    async def count_async(batch):
+        await batch.client.kv.increment(f"{stream}/async", len(batch))
+
+    module = ModuleType("counting")
+    vars(module).update(count=count, count_async=count_async)
+    return module
+
+
+@promise("`@zcluster.consumer`, `zcluster.apps.run`", STREAMS, notes={"nats": "members are threads"})
+def consumers(client: zcluster.Client) -> None:
+    stream = fresh_stream(client, 6)
+    with zcluster.apps.run(client, consumers_of(stream.name)) as application:
+        until(lambda: stream.group("blocking").lag() == stream.group("async").lag() == 0)
+        application.drain()
+        assert application.wait(PATIENCE_S)
+    assert list(client.kv.list(stream.name).values()) == [b"6", b"6"]
+    assert [group.members for group in stream.groups()] == [[], []]
+
+
+@promise("… with a `timeout`", STREAMS, refused={"nats": "limit the time in the function"})
+def consumer_timeout(client: zcluster.Client) -> None:
+    stream = fresh_stream(client, 1)
+    with zcluster.apps.run(client, consumers_of(stream.name, timeout=PATIENCE_S)):
+        until(lambda: stream.group("blocking").lag() == 0)
 
 
 class Tickets:

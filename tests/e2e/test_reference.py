@@ -79,7 +79,8 @@ check h.jsonl
 jobs enqueue script:nothing --id a
 jobs cancel a
 jobs retry a
-jobs deploy script
+deploy script
+apps
 jobs
 jobs list
 jobs show a
@@ -89,7 +90,7 @@ jobs schedule yearly script:nothing --cron @yearly
 jobs schedules
 jobs unschedule yearly
 jobs purge cancelled
-jobs undeploy
+undeploy
 streams append a b c
 streams read a --limit 1
 run script.py
@@ -137,6 +138,9 @@ import zcluster
 
 @zcluster.job
 def nothing(): ...
+
+@zcluster.consumer("idle", group="idle")
+def consume(batch): ...
 
 if __name__ == "__main__":
     zcluster.connect().stream("a").group("group").seek("start")

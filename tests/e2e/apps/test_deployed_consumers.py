@@ -114,7 +114,7 @@ def version_that_bills(client: Client) -> bytes | None:
     return client.kv.get(key)
 
 
-def test_a_module_of_consumers_is_deployed_replaced_and_undeployed(client: Client, tmp_path: Path) -> None:
+def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path: Path) -> None:
     assert "Nothing is deployed" in z("apps").stdout
     assert [one["function"] for one in deploy("v1")["consumers"]] == ["ledger:count", "ledger:bill"]
     assert version_that_bills(client) == b"v1"
@@ -137,7 +137,7 @@ def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> 
     with client.stream("orders").group("billing", partitions=2) as group:
         with suppress(TimeoutError):
             group.next(0)
-        assert "has partitions=4, but its group has 2" in z_json("deploy", "twin", code=2)["error"]["message"]
+        assert "has partitions=4, but its group has 2" in z_json("deploy", "twin", code=6)["error"]["message"]
     pid = deploy("v1")["pid"]
     assert "already deployed with ledger" in z_json("deploy", "twin", code=6)["error"]["message"]
     Path("mail.py").write_text("import zcluster\n@zcluster.job\ndef send(): pass")

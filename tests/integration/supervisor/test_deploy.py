@@ -157,3 +157,22 @@ def test_down_stops_the_nodes_after_the_job_runners(supervisor: Supervisor) -> N
     assert not replica.asked_to_die
     assert supervisor.collect(runner) == -signal.SIGTERM
     assert supervisor.collect(replica) == -signal.SIGTERM
+
+
+def test_a_deployment_that_an_earlier_release_stored_is_kept(supervisor: Supervisor) -> None:
+    stored = {"module": "shop", "directory": "/", "paths": [], "python": "", "env_file": None}
+    content = {"inode": supervisor.path.stat().st_ino, "deployments": [stored | {"number": 1, "deployed_ms": 5}]}
+    (supervisor.path / deployments.FILE).write_bytes(msgspec.json.encode(content))
+    assert deployments.read(supervisor.path) == (Deployment(module="shop", directory="/", number=1, deployed_ms=5),)
+
+
+def test_the_record_has_the_declarations_however_many_they_are(supervisor: Supervisor) -> None:
+    functions = tuple(f"shop:function_{number}" for number in range(20_000))  # too many for a command line
+    child = supervisor.deploy(Report(functions=functions, services=("Model",)))
+    assert deployments.read(supervisor.path)[0].declared == deployments.Declared(
+        functions=functions, services=("Model",)
+    )
+    supervisor.fleet.kill(child, signal.SIGKILL)
+    supervisor.collect(child)
+    supervisor.fleet.start(child, time.monotonic_ns())
+    assert supervisor.fleet.describe_job_runner(child)["services"] == ("Model",)

@@ -1,0 +1,75 @@
+"""The decorator `consumer`, and finding what a module declares."""
+
+from __future__ import annotations
+
+import functools
+from types import ModuleType
+
+import pytest
+
+import zcluster
+from zcluster.apps.contents import Contents
+
+
+def module_with(name: str = "shop", **attributes: object) -> ModuleType:
+    module = ModuleType(name)
+    vars(module).update(attributes)
+    return module
+
+
+def new_consumer(group: str = "billing"):
+    return zcluster.consumer("orders", group=group)(lambda batch: batch[0])
+
+
+def generator(batch):
+    yield
+
+
+@pytest.mark.parametrize(
+    ("options", "function", "message"),
+    [
+        ({"members": 2}, None, "needs partitions=2"),
+        ({"members": 0}, None, "members"),
+        ({"group": ""}, None, "name of a group"),
+        ({"dead_letters": "orders"}, None, "another stream"),
+        ({"timeout": -1}, None, "timeout"),
+        ({}, generator, "is a generator"),
+        ({}, lambda: None, "with one argument"),
+        ({}, dict, "decorates a function"),
+    ],
+)
+def test_a_consumer_that_could_not_run_is_refused(options, function, message) -> None:
+    with pytest.raises((zcluster.InvalidInput, zcluster.WrongType), match=message):
+        zcluster.consumer("orders", **{"group": "billing"} | options)(function or (lambda batch: None))
+
+
+def test_a_function_stays_callable_and_is_one_consumer_only() -> None:
+    function = new_consumer()
+    assert function([1, 2]) == 1
+    with pytest.raises(zcluster.InvalidInput, match="already the consumer 'orders/billing'"):
+        zcluster.consumer("refunds", group="billing")(function)
+
+
+def test_declarations_are_found_through_submodules_aliases_and_wrappers() -> None:
+    bill, inner = new_consumer(), new_consumer("audit")
+    traced = functools.wraps(inner)(lambda batch: inner(batch[1:]))
+    contents = Contents(module_with(bill=bill, alias=bill, audit=module_with("shop.audit", traced=traced)))
+    assert list(contents.declarations) == [bill, traced]
+    assert contents.code is None and contents.names("consumer") == ("orders/audit", "orders/billing")
+
+
+def test_two_functions_cannot_be_the_same_consumer() -> None:
+    with pytest.raises(zcluster.Conflict, match="both the consumer 'orders/billing'"):
+        Contents(module_with(first=new_consumer(), second=new_consumer()))
+
+
+def test_a_declaration_that_the_module_does_not_lead_to_is_named() -> None:
+    forgotten = new_consumer("forgotten")
+    warnings = list(Contents(module_with(bill=new_consumer())).warnings())
+    assert "The consumer orders/forgotten is not deployed; to run it, import it in shop" in warnings
+    assert not any("forgotten" in warning for warning in Contents(module_with(forgotten=forgotten)).warnings())
+
+
+def test_a_module_must_declare_something() -> None:
+    with pytest.raises(zcluster.InvalidInput, match="no job function, service or consumer in shop"):
+        Contents(module_with())
