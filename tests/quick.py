@@ -34,9 +34,7 @@ CHOSEN = {
     "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],
     "jobs.md": ["e2e/cli/test_jobs.py::test_a_job_outlives_its_job_runner_the_supervisor_and_down"],
     "job-controls.md": ["e2e/jobs/test_job_faults.py::test_hooks_hear_of_every_kind_of_final_failure"],
-    "deploying.md": [
-        "e2e/apps/test_deployed_consumers.py::test_consumers_are_deployed_replaced_and_undeployed"
-    ],
+    "deploying.md": ["e2e/apps/test_deployed_consumers.py::test_consumers_are_deployed_replaced_and_undeployed"],
     "job-runners.md": ["e2e/jobs/test_processes.py::test_a_job_has_the_import_and_the_hooks_of_the_deployed_program"],
     "job-monitoring.md": ["e2e/jobs/test_monitoring.py::test_metrics_commands_and_dashboard_agree"],
     "sharing.md": ["e2e/neighbours/test_guests.py::test_a_group_is_admitted_and_can_be_shut_out_again"],
