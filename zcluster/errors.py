@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 if TYPE_CHECKING:
-    from zcluster.status.problems import ClusterStatus
+    from zcluster.base.problems import ClusterStatus
     from zcluster.task_errors import InitializerFailed as InitializerFailed  # noqa: PLC0414
     from zcluster.task_errors import OverMemory as OverMemory  # noqa: PLC0414
     from zcluster.task_errors import TaskTimeout as TaskTimeout  # noqa: PLC0414

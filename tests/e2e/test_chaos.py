@@ -21,12 +21,12 @@ from tests.e2e.judging import ANSWERS_MIN
 from tests.polling import Polling
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
+from zcluster.base.problems import Fix
 from zcluster.chaos import Chaos, run_chaos
 from zcluster.chaos.run import PREFIX, Silence
 from zcluster.chaos.traffic import Traffic
 from zcluster.cli.main import root
 from zcluster.errors import Conflict, Degraded, Timeout
-from zcluster.status.problems import Fix
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ from tests.depth import PACE_S
 from tests.e2e.judging import BOTH, election_number
 from tests.polling import Polling
 from zcluster.base import wire
+from zcluster.base.problems import Fix
 from zcluster.chaos.traffic import Traffic
 from zcluster.client.kv.blocking import KV
-from zcluster.status.problems import Fix
 from zcluster.system.ask import ask, ask_status
 
 pytestmark = pytest.mark.slow

@@ -24,9 +24,9 @@ import zmq
 from zcluster import config
 from zcluster.admin.directory import prepare_start
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
-from zcluster.status.problems import ChangeStep, ClusterStatus, text
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system

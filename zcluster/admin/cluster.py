@@ -22,10 +22,10 @@ from zcluster.admin.access import Access
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.status.plain import Json, plain
-from zcluster.status.problems import ChangeStep, text
 from zcluster.status.records import Status
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
@@ -312,7 +312,7 @@ class Cluster(Access):
             workers: workers per node, 0 to 64; None keeps their number. Changing only the workers needs no quorum.
             timeout: seconds; None: 60, plus the time that running tasks need.
             progress: called with a description of the current step.
-            on_steps: called with the same information as `zcluster.status.problems.ChangeStep` records.
+            on_steps: called with the same information as `zcluster.status.ChangeStep` records.
         Returns: a dict with `nodes` (names), `workers` (per node), `changed`, and `absent` (nodes that are kept down
             and join once started).
         Raises: InvalidInput, NoQuorum (nothing was changed), Conflict (another change is running), Timeout (the message

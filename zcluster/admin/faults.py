@@ -19,11 +19,11 @@ from typing import Any, Final, Literal, TypeVar
 from zcluster import config, events
 from zcluster.admin.access import Seen
 from zcluster.base import wire
+from zcluster.base.problems import ClusterStatus, Fix, text
 from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.status.network import Link, Network, explain_network
-from zcluster.status.problems import ClusterStatus, Fix, text
 from zcluster.system.ask import ask
 from zcluster.text.formatting import duration_text
 from zcluster.transport.faults import DELAY_MAX, KINDS, Direction, Order, Rule

@@ -16,11 +16,11 @@ from zcluster import config, events
 from zcluster.admin import report, selectors
 from zcluster.admin.access import Access, Replies, find_leader, listening
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep, Fix, text
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.status import overview
 from zcluster.status.judge import judge_processes
-from zcluster.status.problems import ChangeStep, Fix, text
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply
 from zcluster.system import guests, run_files

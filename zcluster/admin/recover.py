@@ -33,13 +33,13 @@ from zcluster.admin.directory import staging_directory
 from zcluster.admin.operations import Progress
 from zcluster.admin.restore import Copying, seed_cluster
 from zcluster.base.owned_files import OwnedFile
+from zcluster.base.problems import text
 from zcluster.base.types import PAXOS, Index, Term
 from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quorum
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
-from zcluster.status.problems import text
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.system import guests
@@ -79,7 +79,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def survey(cluster: Cluster) -> dict[str, Finding]:
-    """Read all nodes' data without changing it. Raises: Conflict (the cluster runs), StorageError (no room for copies)."""
+    """Examine copies of all nodes' data. Raises: Conflict (the cluster runs), StorageError (no room for the copies)."""
     _refuse_running(cluster)
     return {node.name: _examine(cluster.spec, node.name)[0] for node in cluster.spec.nodes}
 

@@ -17,13 +17,13 @@ import msgspec
 
 from zcluster import config, events
 from zcluster.admin.access import Replies, find_leader
+from zcluster.base.problems import Failure
 from zcluster.base.types import Index
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
 from zcluster.status.digests import compare_digests
 from zcluster.status.judge import judge
 from zcluster.status.network import describe_network
-from zcluster.status.problems import Failure
 from zcluster.status.records import (
     DeadWorker,
     Down,

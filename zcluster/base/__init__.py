@@ -6,6 +6,7 @@ operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
 pickles      the standard pickler and cloudpickle, for pickles that stand alone
 backoff      the pause before another attempt
+problems     the codes of problems and fixes, and their sentences
 histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns
 permissions  who may use a cluster's files

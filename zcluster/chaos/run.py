@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TextIO
 import msgspec
 
 from zcluster import config, events
+from zcluster.base.problems import text
 from zcluster.chaos.schedule import DEFAULT_KINDS, LEADER, Fault, describe, draw_schedule, halves
 from zcluster.chaos.traffic import Traffic, longest_gap_ns
 from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import Verdict, check_record
 from zcluster.client.requests import Strong
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status.problems import text
 from zcluster.system import run_files
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from zcluster.text.formatting import plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
-    from zcluster.status.problems import ChangeStep
+    from zcluster.base.problems import ChangeStep
 
 SETTING_FLAGS: Final = (
     "nodes",
@@ -367,7 +367,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
         raise click.UsageError("give a number of nodes, --workers N, or both")
     cluster = app.running_cluster()
     from zcluster.admin.directory import scale_arguments
-    from zcluster.status.problems import text
+    from zcluster.base.problems import text
 
     _confirm_evictions(app, cluster, nodes, workers)
     nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()

@@ -122,8 +122,8 @@ def partition(
         done = cluster.isolate(isolate, direction=direction, seconds=seconds)
     else:
         done = cluster.partition(*sides, bridge=bridge, direction=direction, seconds=seconds)
+    from zcluster.base.problems import text
     from zcluster.status.network import Network, explain_network
-    from zcluster.status.problems import text
 
     for problem in explain_network(Network(cuts=[(a, b) for a, b in done["cuts"]]), list(cluster.nodes)):
         app.say(text(problem))

@@ -59,8 +59,8 @@ def jobs(ctx: click.Context, app: App) -> None:
     """Show the queues of durable jobs, the deployed modules and the next scheduled runs."""
     if ctx.invoked_subcommand is not None:
         return
+    from zcluster.base.problems import text
     from zcluster.errors import NoQuorum
-    from zcluster.status.problems import text
 
     cluster = app.running_cluster()
     status = cluster.describe()

@@ -324,7 +324,7 @@ def _codes(error: BaseException) -> dict[str, Any]:
     status = getattr(error, "status", None)
     if status is None:
         return {}
-    from zcluster.status.problems import details
+    from zcluster.base.problems import details
 
     return {"problem_details": details(status.problems), "fix_details": details(status.fixes)}
 

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.problems import text
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
 from zcluster.status.plain import plain
-from zcluster.status.problems import text
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import age_text, count_text, plain_table, plural, size_text, width
@@ -213,7 +213,7 @@ def row(node: NodeStatus, engine: str = words.RAFT) -> list[str]:
 
 
 def footer(status: Status, command: str) -> list[str]:
-    """Return the lines below the table: router, durability, problems and fixes. `command`: see `status.text`."""
+    """Return the lines below the table: router, durability, problems and fixes. `command`: see `problems.text`."""
     if status.state == "stopped":
         return _advice(status, command)
     lines = []

@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
+from zcluster.base.problems import Fix, text
 from zcluster.events import Event, is_of_this_boot
 from zcluster.status.network import Network
 from zcluster.status.overview import job_functions
 from zcluster.status.plain import Json, plain
-from zcluster.status.problems import Fix, text
 from zcluster.status.records import ActorStatus, NodeStatus, Status
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape

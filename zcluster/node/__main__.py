@@ -21,6 +21,7 @@ from pathlib import Path
 
 from zcluster import platform
 from zcluster.base import wire
+from zcluster.base.problems import DISK_FULL
 from zcluster.base.types import Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import StorageError
@@ -31,7 +32,6 @@ from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
 from zcluster.platform import Wakeup
-from zcluster.status.problems import DISK_FULL
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
 from zcluster.system.entry import check_arguments

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from zcluster.status.problems import OUT_OF_MEMORY
+from zcluster.base.problems import OUT_OF_MEMORY
 
 EXIT_MEMORY: Final = 71
 PROBE_BYTES: Final = 16 << 20

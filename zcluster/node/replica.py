@@ -24,6 +24,7 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt
+from zcluster.base.problems import ChangeStep, text
 from zcluster.base.types import (
     KIND_CONFIG,
     KIND_FRAMES,
@@ -67,7 +68,6 @@ from zcluster.node.requests import (
     propose_change,
 )
 from zcluster.node.snapshots import CheckpointPolicy, Checkpoints, Digests
-from zcluster.status.problems import ChangeStep, text
 
 APPLY_BYTES: Final = 1 << 20
 APPLY_TURNS_AHEAD: Final = 4

@@ -1,6 +1,5 @@
 """A cluster's status as typed records, from the replies of its processes to the JSON that commands print.
 
-    problems      the codes of problems and fixes, and their sentences
     plain         the base classes of the records, and their conversion to JSON
     replies       the status that a supervisor, a replica or the router sends, of this release or an earlier one
     network       the injected network faults
@@ -13,9 +12,9 @@
     overview      reads the jobs, streams and actors of a running cluster
 
 All but `overview` are pure. `admin.report` builds a `Status`; the command line, the metrics and the dashboard show it.
-Every process imports `problems`, so this file imports nothing else.
+The codes of problems and fixes are in `base.problems`, because the replicas and the supervisor use them too.
 """
 
-from zcluster.status.problems import ChangeStep
+from zcluster.base.problems import ChangeStep
 
-__all__ = ["ChangeStep"]
+__all__ = ["ChangeStep"]  # a released import path

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from zcluster.status.problems import Fix, Problem
+from zcluster.base.problems import Fix, Problem
 from zcluster.status.replies import JobRunner
 from zcluster.text.escaping import escape
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Facts, Fix, Problem, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
-from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Facts, Fix, Problem, text
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
 from zcluster.text import engine_words as words
 

@@ -7,7 +7,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
 
-from zcluster.status.problems import Problem
+from zcluster.base.problems import Problem
 from zcluster.status.replies import FaultRule
 
 Link = tuple[str, str]
@@ -72,7 +72,7 @@ def in_touch(names: Collection[str], cuts: Iterable[Sequence[str]], of: Collecti
 def explain_network(network: Network, names: Sequence[str]) -> list[Problem]:
     """Describe the cut, slow and flaky links. Nodes with the same fault share one problem.
 
-    >>> from zcluster.status.problems import text
+    >>> from zcluster.base.problems import text
     >>> cuts = [("n1", "n2"), ("n2", "n1"), ("n3", "n1")]
     >>> for problem in explain_network(Network(cuts=cuts, slow={"n2": 50}), ["n1", "n2", "n3"]):
     ...     print(text(problem))

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct, field
 
+from zcluster.base.problems import ClusterStatus, Fix, Problem
 from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
-from zcluster.status.problems import ClusterStatus, Fix, Problem
 from zcluster.status.replies import Change, JobRunner, NodeReply, RouterReply
 
 if TYPE_CHECKING:

@@ -27,10 +27,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from zcluster.base.problems import ChangeStep
 from zcluster.base.types import NO_REPLICA, Configuration, ReplicaId
 from zcluster.config import FRESH, JOINING, LEAVING, MEMBER, ClusterSpec, NodeSpec
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
-from zcluster.status.problems import ChangeStep
 
 
 class Create(NamedTuple):

@@ -34,12 +34,12 @@ import zmq
 
 from zcluster import config
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep, details, text
 from zcluster.base.types import MS, NEVER, SECOND, Configuration, Index, ReplicaId, Term
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec, save_spec
 from zcluster.consensus.api import ConfigChange
 from zcluster.errors import Conflict, Degraded, Error, NoQuorum, StorageError, Timeout
 from zcluster.node.requests import SHOW, decode_configuration, encode_change
-from zcluster.status.problems import ChangeStep, details, text
 from zcluster.supervisor import plan as membership
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose

@@ -19,10 +19,10 @@ import zmq
 
 from zcluster import config
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep, details, text
 from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, Timeout
-from zcluster.status.problems import ChangeStep, details, text
 from zcluster.transport.sockets import Security, make_socket, serve_authentication
 
 BATCH: Final = 64

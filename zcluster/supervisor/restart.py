@@ -16,7 +16,7 @@ import signal
 from typing import Final, NamedTuple
 
 from zcluster.base.backoff import backoff
-from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Failure
+from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Failure
 
 EXIT_MEMORY: Final = 71
 EXIT_CANNOT_WRITE: Final = 73

@@ -27,9 +27,9 @@ from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster, Node, OnSteps
 from zcluster.admin.directory import create
 from zcluster.admin.lifecycle import up
+from zcluster.base.problems import ChangeStep
 from zcluster.config import LEAVING, make_settings, save_spec
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum
-from zcluster.status.problems import ChangeStep
 from zcluster.supervisor.plan import Enter, after
 from zcluster.supervisor.reconcile import ANSWER_NS
 

@@ -19,8 +19,8 @@ from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.test_scale import assert_settled, when
 from tests.e2e.test_links import LINKED
 from tests.polling import until
+from zcluster.base.problems import ChangeStep
 from zcluster.chaos.traffic import Traffic
-from zcluster.status.problems import ChangeStep
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow

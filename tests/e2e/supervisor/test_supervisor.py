@@ -20,9 +20,9 @@ from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import create
 from zcluster.admin.lifecycle import clusters, down, up
+from zcluster.base.problems import Fix
 from zcluster.config import load_spec, make_settings
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.status.problems import Fix
 from zcluster.supervisor import children
 from zcluster.supervisor.children import Fleet
 from zcluster.system import process as system

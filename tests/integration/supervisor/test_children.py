@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from zcluster.admin import directory
+from zcluster.base.problems import Failure
 from zcluster.base.types import NEVER
 from zcluster.config import FRESH, NodeSpec, make_settings
-from zcluster.status.problems import Failure
 from zcluster.supervisor.children import GONE, Fleet
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from zcluster.admin import directory
 from zcluster.base import wire
+from zcluster.base.problems import ChangeStep
 from zcluster.base.types import SECOND, Configuration
 from zcluster.config import JOINING, ClusterSpec, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Degraded, Timeout
 from zcluster.node.requests import SHOW, decode_membership, encode_configuration
-from zcluster.status.problems import ChangeStep
 from zcluster.supervisor import reconcile
 from zcluster.supervisor.children import Fleet
 from zcluster.supervisor.plan import Create, Enter, after

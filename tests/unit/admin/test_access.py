@@ -13,7 +13,7 @@ import zmq
 
 from zcluster.admin import access
 from zcluster.admin.access import Control
-from zcluster.status.problems import ChangeStep
+from zcluster.base.problems import ChangeStep
 
 
 def test_progress_extends_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,12 +13,12 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
+from zcluster.base.problems import ChangeStep
 from zcluster.cli.app import App
 from zcluster.cli.clusters import SERVICE_VARIABLES
 from zcluster.cli.foreground import Terminated
 from zcluster.errors import Conflict, Timeout
 from zcluster.status.plain import plain
-from zcluster.status.problems import ChangeStep
 from zcluster.status.records import Usage
 
 Given = dict[str, Any]

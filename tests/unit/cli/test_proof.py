@@ -15,6 +15,7 @@ from tests.unit.checker.histories import run_clients
 from tests.unit.checker.test_linearize import BAD, GOOD
 from tests.unit.checker.test_verdict import numbered
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
+from zcluster.base.problems import Fix
 from zcluster.chaos import run as chaos
 from zcluster.chaos.run import Done
 from zcluster.chaos.schedule import Fault
@@ -24,7 +25,6 @@ from zcluster.cli.app import App
 from zcluster.cli.main import root
 from zcluster.cli.proof import done_line, outcome_fields, outcome_lines
 from zcluster.sim.run import Case, Outcome, run_case
-from zcluster.status.problems import Fix
 
 
 @pytest.fixture

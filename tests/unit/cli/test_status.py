@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
+from zcluster.base.problems import Fix, Problem
 from zcluster.cli.status import colored, draw_live, status_text
 from zcluster.dashboard.server import WRITE_COMMAND
 from zcluster.dashboard.view import ACTIONS
 from zcluster.status.plain import plain
-from zcluster.status.problems import Fix, Problem
 from zcluster.status.records import Down, Quorums, Status
 from zcluster.status.replies import Change
 from zcluster.text.formatting import age_text

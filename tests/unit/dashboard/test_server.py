@@ -13,12 +13,12 @@ import pytest
 
 from tests.unit.cli.conftest import a_node, a_status
 from zcluster import events
+from zcluster.base.problems import Fix, Problem
 from zcluster.dashboard.records import JOB_ACTIONS, QUEUE_ACTIONS
 from zcluster.dashboard.server import TOKEN_HEADER, WORK, WRITE, Dashboard
 from zcluster.dashboard.view import ACTIONS, Language
 from zcluster.errors import InvalidInput, NotRunning
 from zcluster.status.network import Network
-from zcluster.status.problems import Fix, Problem
 from zcluster.status.records import Down, Status, WorkerStatus
 from zcluster.status.replies import RegisteredWorker, RouterReply
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
 from zcluster.base.histogram import TASKS_MS, Histogram
+from zcluster.base.problems import text
 from zcluster.base.types import SECOND
 from zcluster.cli.top import job_table
 from zcluster.jobs import overview as reading
@@ -18,7 +19,6 @@ from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, Sc
 from zcluster.metrics import collect
 from zcluster.status import overview
 from zcluster.status.job_problems import explain_jobs
-from zcluster.status.problems import text
 from zcluster.status.records import Status
 
 KEYS = QueueKeys("mail")

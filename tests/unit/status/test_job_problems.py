@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from zcluster.base.problems import text
 from zcluster.jobs.info import QueueInfo, RunnerInfo
 from zcluster.status.job_problems import explain_jobs
-from zcluster.status.problems import text
 from zcluster.status.replies import JobRunner
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from zcluster.admin import directory
+from zcluster.base.problems import ChangeStep
 from zcluster.config import make_settings
-from zcluster.status.problems import ChangeStep
 from zcluster.supervisor.children import Child, Fleet
 from zcluster.supervisor.reconcile import DRAIN_NS, STOP_NS, drain
 from zcluster.tasks.protocol import KEYWORDS, NO_RERUN

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import zmq
 
+from zcluster.base.problems import OUT_OF_MEMORY, Failure
 from zcluster.errors import StorageError
 from zcluster.node.memory_exit import lacks_memory
-from zcluster.status.problems import OUT_OF_MEMORY, Failure
 from zcluster.supervisor.oom import DYING, SAMPLE_EVERY, MemorySamples
 from zcluster.supervisor.restart import EXIT_MEMORY, Evidence, memory_failure
 

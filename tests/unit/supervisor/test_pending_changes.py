@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from zcluster.base.problems import ChangeStep
 from zcluster.base.types import SECOND
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Conflict, NoQuorum, Timeout
-from zcluster.status.problems import ChangeStep
 from zcluster.supervisor.reconcile import QUORUM_NS, PendingChange, PendingChanges
 from zcluster.system.control import CHANGE_S
 

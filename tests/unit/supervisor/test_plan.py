@@ -7,12 +7,12 @@ import random
 import msgspec
 import pytest
 
+from zcluster.base.problems import ChangeStep
 from zcluster.base.types import Configuration
 from zcluster.config import FRESH, JOINING, LEAVING, MEMBER, ClusterSpec, NodeSpec, make_settings
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
 from zcluster.consensus.membership import changed
 from zcluster.errors import InvalidInput
-from zcluster.status.problems import ChangeStep
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose, after, is_settled, plan
 
 

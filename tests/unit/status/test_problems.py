@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from zcluster.status import problems as status
-from zcluster.status.problems import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
+from zcluster.base import problems as status
+from zcluster.base.problems import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "status.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "status.md"
 
 
 def test_examples_in_docstrings() -> None:
