@@ -28,7 +28,7 @@ CHOSEN = {
         "e2e/test_task_survival.py::test_killing_a_node_moves_its_tasks",
         "e2e/test_executor.py::test_a_call_that_kills_its_worker_is_lost_alone",
     ],
-    "pipelines.md": ["e2e/test_readme.py::test_program_runs[README_2]"],
+    "pipelines.md": ["e2e/test_readme.py::test_program_runs[pipelines_1]"],
     "actors.md": ["e2e/actors/test_hosting.py::test_under_random_kills_every_call_ends_and_none_runs_twice"],
     "map-reduce.md": ["e2e/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
     "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],

@@ -85,17 +85,23 @@ def paste(commands: list[str], directory: Path) -> tuple[str, list[str]]:
     return done.stdout, re.findall(r"failed: (.*)", done.stdout)
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "README_1"])
 def test_program_runs(name: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAMS[name])
     run(script, tmp_path)
 
 
+def test_readme_program_survives_its_leader(tmp_path: Path) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(TYPED["README_1"])
+    assert run(script, tmp_path) == "b'hello'\n1024\n"
+
+
 def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
-    first, mail = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
+    (mail,) = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
     wrong = "import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n"
-    for name, source in (TYPED | {"first": first, "mail": mail, "wrong": wrong}).items():
+    for name, source in (TYPED | {"mail": mail, "wrong": wrong}).items():
         (tmp_path / f"{name}.py").write_text(source)
     checked = map(str, [*tmp_path.glob("*.py"), *EXAMPLES])
     command = [sys.executable, "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
@@ -106,10 +112,12 @@ def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
 
 
 def test_tutorial_prints_what_it_shows(clone: Path) -> None:
-    for source in blocks("docs/tutorial.md", "python"):
-        (clone / source.splitlines()[0].removeprefix("# ")).write_text(source)
-    session = "".join(blocks("docs/tutorial.md", "console"))
-    steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE)
+    steps: list[tuple[str, str]] = []
+    for language, block in re.findall(r"```(\w+)\n(.*?)```", (ROOT / "docs/tutorial.md").read_text(), re.DOTALL):
+        if language == "python":  # its first line names its file
+            steps.append((f"printf %s {shlex.quote(block)} > {block.splitlines()[0].removeprefix('# ')}", ""))
+        else:
+            steps += re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", block, re.MULTILINE)
 
     output, failed = paste([f"{command}; printf '\\0'" for command, _ in steps], clone)
 
@@ -128,7 +136,6 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     output, failed = paste([*blocks("README.md", "sh"), use, streams, actors, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
-    assert "b'hello'\n1024\n" in output
     assert "2432902008176640000\n" in output
     assert "\nsent to ada in attempt " in output
 

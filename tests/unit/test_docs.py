@@ -24,7 +24,15 @@ PAGES = [
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("[!.]*/README.md")),
 ]
-CLIENT_ATTRIBUTES = ("client.actor", "client.aio", "client.options", "client.services")
+CLIENT_ATTRIBUTES = (
+    "client.actor",
+    "client.aio",
+    "client.options",
+    "client.services",
+    "client.stream",
+    "client.submit",
+    "client.iterate",
+)
 """These belong to a `Client` object, not to the package `client`."""
 OTHER_DOTTED_NAMES = ("reference.md", "hadoop-streaming.md")
 """The dotted names on these pages are JSON fields, and Hadoop's properties."""
