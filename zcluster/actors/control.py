@@ -18,7 +18,7 @@ from zcluster.config import ClusterSpec, command
 from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
 from zcluster.system.ask import ask
 from zcluster.tasks import queries
-from zcluster.tasks.client.connection import ROUTER_S
+from zcluster.tasks.client.session import ROUTER_S
 from zcluster.tasks.shipping.payload import load_exception
 
 POLL_S_MIN: Final = 0.0005

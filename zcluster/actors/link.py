@@ -49,8 +49,8 @@ from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
 from zcluster.tasks.client.callbacks import Callbacks
-from zcluster.tasks.client.connection import ROUTER_S
 from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.session import ROUTER_S
 from zcluster.tasks.protocol import PYTHON
 from zcluster.transport import liveness
 

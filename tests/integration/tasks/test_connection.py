@@ -20,7 +20,8 @@ import pytest
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.connection import LARGE_BYTES, Link
+from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.sender import LARGE_BYTES
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
 from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName, Kind, pack

@@ -59,7 +59,7 @@ def wait_for(holds: Callable[[], bool]) -> None:
 def borrow(pool: TaskPool) -> None:
     """Submit until a worker is lent to this pool. In the test itself: before, the environment is another one."""
     until = time.monotonic() + TIMEOUT_S
-    while not link_of(pool)._loans.by_worker:
+    while not link_of(pool).sender.loans.by_worker:
         pool.submit(act, "quick").result(TIMEOUT_S)
         assert time.monotonic() < until
 
@@ -93,7 +93,7 @@ def stopped(processes: Processes) -> Iterator[None]:
 def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes, tmp_path: Path) -> None:
     until, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
     with TaskPool(shared.spec) as pool:
-        while len(link_of(pool)._loans.by_worker) < 2:
+        while len(link_of(pool).sender.loans.by_worker) < 2:
             for future in [pool.submit(act, "quick") for _ in range(2)]:
                 future.result(TIMEOUT_S)
             assert time.monotonic() < until
@@ -180,7 +180,7 @@ def test_task_survives_the_router_and_runs_once(processes: Processes, pool: Task
         patch.setattr("zcluster.tasks.client.loan.REGISTER_NS", int(TIMEOUT_S * 1e9))
         assert pool.submit(act, "quick").result(TIMEOUT_S)
     with link.channel.lock:
-        link._loans.register_overdue(time.monotonic_ns())  # forgets the distant deadline
+        link.sender.loans.register_overdue(time.monotonic_ns())  # forgets the distant deadline
     future = pool.submit(act, "wait", str(notes))
     wait_for(lambda: runs(notes) == 1)
     processes.start_router()
@@ -226,7 +226,7 @@ def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: Tas
     runner = DatagramReceiver(loan_socket_path(processes.spec.socket_directory, "late"))
     link._on_message(0, [p.pack(p.LOAN, p.LoanOffer("late", b"", b""))], 0)
     runner.close()
-    assert not link._loans.by_worker
+    assert not link.sender.loans.by_worker
 
 
 def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> None:

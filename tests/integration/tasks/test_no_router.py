@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-import zcluster.tasks.client.connection as links
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import Processes
 from zcluster.errors import Timeout
+from zcluster.tasks.client import session
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
 
@@ -26,7 +26,7 @@ def absent(tmp_path: Path, short_directory: str) -> Iterator[Processes]:
 
 
 def test_submit_says_after_a_while_that_there_is_no_router(absent: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "ROUTER_S", 0.2)
+    monkeypatch.setattr(session, "ROUTER_S", 0.2)
     pool = TaskPool(absent.spec)
     for _ in range(2):
         with pytest.raises(Timeout, match=r"router of 't' has not answered for 0.2 s.*zcluster -c \S+ status"):
@@ -37,7 +37,7 @@ def test_submit_says_after_a_while_that_there_is_no_router(absent: Processes, mo
 
 
 def test_so_does_a_coroutine(absent: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "ROUTER_S", 0.2)
+    monkeypatch.setattr(session, "ROUTER_S", 0.2)
 
     async def main() -> None:
         tasks = AsyncTasks(absent.spec)
@@ -68,7 +68,7 @@ def test_a_full_queue_is_waited_for_while_there_is_a_router_and_not_for_ever_wit
     with Processes(tmp_path / "t", short_directory, workers=1, queue_max=4) as processes:
         pool = TaskPool(processes.spec)
         assert pool.submit(pow, 2, 3).result(20) == 8
-        monkeypatch.setattr(links, "ROUTER_S", 0.2)
+        monkeypatch.setattr(session, "ROUTER_S", 0.2)
         link = link_of(pool)
         for worker in processes.workers.values():
             worker.kill()
@@ -80,7 +80,7 @@ def test_a_full_queue_is_waited_for_while_there_is_a_router_and_not_for_ever_wit
             nonlocal accepted
             with pytest.raises(Timeout, match="has not answered"):
                 while True:
-                    if link.room <= 0:
+                    if link.sender.room <= 0:
                         blocked.set()
                     pool.submit(pow, 2, 3)
                     accepted += 1
@@ -106,7 +106,7 @@ def test_a_task_of_a_cluster_that_was_stopped_does_not_wait_for_ever(
         assert pool.submit(pow, 2, 3).result(30) == 8
         absent.kill(absent.workers["n1.w1"])
         future = pool.submit(pow, 2, 3)
-        monkeypatch.setattr(links, "ROUTER_S", 0.2)
+        monkeypatch.setattr(session, "ROUTER_S", 0.2)
         absent.kill(absent.router)
         with pytest.raises(Timeout, match="is stopped; start it"):
             future.result(30)

@@ -708,7 +708,7 @@ def test_a_client_that_missed_the_routers_greeting_registers_by_itself(shared: P
         assert pool.submit(pow, 2, 5).result(TIMEOUT_S) == 32
         link = link_of(pool)
         with link.channel.lock:
-            link._lost_connection()  # as after a failed send; this router will not greet again
+            link.sender.disconnect()  # as after a failed send; this router will not greet again
         assert pool.submit(abs, -3).result(TIMEOUT_S) == 3
 
 

@@ -73,7 +73,7 @@ class Cancellations:
         register_loaned: Callable[[list[int]], None],
     ) -> None:
         self.pending: dict[int, CancelRequest | None] = {}
-        self.parked: dict[int, Call] = {}
+        self.parked = table.parked
         self.unpark_at: Nanoseconds = NEVER
         self._channel = channel
         self._table = table

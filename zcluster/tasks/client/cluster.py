@@ -11,7 +11,7 @@ from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Closed, Error
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
-from zcluster.tasks.client.connection import ROUTER_S, Link
+from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import ClusterFuture, cancel_calls, wait_for_memory
 from zcluster.tasks.client.map import Chunk, Map
@@ -113,7 +113,7 @@ class ClusterTaskBackend:
             kept = (function, args, kwargs) if buffers is None else None  # do not keep large data twice
         future: ClusterFuture[T] = ClusterFuture(link, prepared, data, buffers, flags)
         future.backend, future.arguments = self, kept
-        if link.room <= 0:
+        if link.sender.room <= 0:
             link.wait_for_room()
         if inputs:
             wait_for_memory(link, link.waiting.must_hold_back)
@@ -130,7 +130,7 @@ class ClusterTaskBackend:
         try:
             for args in arguments:
                 data = dump_atoms(args)
-                if data is None or link.room <= 0:
+                if data is None or link.sender.room <= 0:
                     link.flush()
                     yield self.submit(function, args, {}, options, flags)
                     continue
@@ -170,9 +170,7 @@ class ClusterTaskBackend:
         if link is None:
             return
         link.flush()
-        while not link.channel.wait(lambda: link.is_idle() and link.callbacks.done(), ROUTER_S):
-            if link.router_lost():
-                break  # the results will never arrive
+        link.session.wait(lambda: link.is_idle() and link.callbacks.done())  # without a router, no result will come
 
     def close(self, graceful: bool = False) -> None:
         self._closed = True

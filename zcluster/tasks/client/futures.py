@@ -17,7 +17,7 @@ from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
-from zcluster.tasks.client.connection import ROUTER_S, Link
+from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
 from zcluster.tasks.protocol import Buffers, TaskId
 from zcluster.tasks.shipping import payload
@@ -259,15 +259,15 @@ def _may_block_workers(link: Link) -> bool:
 
 
 def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
-    """Block while unfinished calls hold too much data. Raises: Closed; Timeout, after ROUTER_S without a router."""
+    """Block while unfinished calls hold too much data. Raises: Closed; Timeout, if there is no router."""
     while is_loaded():
         if runner.inside:
             with link.channel.lock:
                 oldest = next(iter(link.calls.values()), None)
             if oldest is not None:
                 wait_for(link, oldest, None)
-        elif not link.channel.wait(lambda: not is_loaded(), ROUTER_S) and link.router_lost():
-            raise link.no_router()
+        else:
+            link.session.wait_to_submit(lambda: not is_loaded())
 
 
 def reclaim_in_thread(link: Link, call: Call) -> None:

@@ -166,6 +166,10 @@ class Loans:
             self._channel.kick()
         return True
 
+    def has_carried(self, number: int) -> bool:
+        """Return whether an unfinished call went to a lent runner."""
+        return number in self.in_flight or number in self.registered
+
     def on_result(self, number: int) -> None:
         """Free the loan that carried a call, if one did."""
         loan = self.in_flight.pop(number, None)

@@ -221,7 +221,7 @@ class Map:
             if items is not None:
                 # Smaller chunks balance the end better, but are not worth their messages if little work remains.
                 is_little = self._item_ns is not None and items * self._item_ns < CHUNK_NS and self._buffersize is None
-                size = min(size, max(1, items // (self._link.workers * (1 if is_little else 2))))
+                size = min(size, max(1, items // (self._link.sender.workers * (1 if is_little else 2))))
         return size
 
     def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
@@ -244,12 +244,12 @@ class Map:
         if self._fixed is not None and self._item_ns is not None:
             chunk_ns = self._item_ns * self._fixed + CHUNK_COST_NS
             each = max(each, min(int(AHEAD_NS / chunk_ns), CHUNKS_PER_WORKER_MAX))
-        return each * self._link.workers
+        return each * self._link.sender.workers
 
     def pump(self) -> None:
         """Submit chunks up to the target. Wait until half have returned, so that many chunks share a message."""
         target = self._in_flight_target()
-        if self._in_flight > target // 2 and self._in_flight > CHUNKS_PER_WORKER * self._link.workers:
+        if self._in_flight > target // 2 and self._in_flight > CHUNKS_PER_WORKER * self._link.sender.workers:
             return
         # Only the consumer reads a lazy input. It holds no lock meanwhile: a generator may submit tasks or wait.
         with self._link.channel.lock if self._eager else nullcontext():

@@ -1,0 +1,246 @@
+"""The sending half of a client's connection: it turns calls into SUBMIT messages, within the router's credit.
+
+    put --> outbox --flush--> SUBMIT, with the definitions that the router lacks
+      `---> a lent runner, if one is idle (`loan`)
+
+While few tasks are in flight, each is sent at once. While the workers have plenty, tasks are gathered for a moment, and
+for longer during a burst of submits, because one message costs each process as much as many small tasks do.
+
+A failed send only marks the sender as disconnected. `session` finds the next router, and calls `connect` and `resend`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Final
+
+from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.client.channel import Channel
+from zcluster.client.log import LOGGER
+from zcluster.tasks import protocol as p
+from zcluster.tasks.client.call import Call, CallTable
+from zcluster.tasks.client.loan import Loans, is_loanable
+from zcluster.tasks.client.sent_definitions import SentDefinitions
+from zcluster.tasks.shared_files import ClientFiles
+from zcluster.tasks.shipping.definitions import Kind
+from zcluster.tasks.worker import runner
+
+ROUTER: Final = 0
+"""The key of the channel's socket to the router."""
+TASKS_PER_FRAME: Final = 256
+PLENTY_PER_WORKER: Final = 4
+GATHER: Final = 64
+GATHER_NS: Final = MS // 2
+"""With PLENTY_PER_WORKER tasks in flight, up to GATHER further ones are gathered for at most this long."""
+BURST: Final = 16
+BURST_NS: Final = 4 * MS
+"""For this long after BURST tasks were sent together, further ones are gathered until a frame is full."""
+LARGE_BYTES: Final = 10_000_000
+LARGE_WARNING: Final = "%s, %.1f MB, goes to the workers again whenever it changes; `scatter` sends data once"
+
+
+class Sender:
+    """Sends the calls of one connection. All methods but `flush` need the channel's lock.
+
+    Attributes:
+        room: number of calls that may be put before the caller should wait for more credit.
+        workers: number of workers in the cluster; at least 1.
+        queue_max: the room at a new router; None until some router has accepted this client.
+        direct_flag: DIRECT if this client can receive direct answers, else 0.
+        disconnected_at: when the last connection was lost; None while there is one.
+        flush_at: when the connection must call `flush_gathered`.
+    """
+
+    def __init__(self, client: int, channel: Channel, table: CallTable, files: ClientFiles) -> None:
+        self.room = 0
+        self.workers = 1
+        self.queue_max: int | None = None
+        self.direct_flag = 0
+        self.disconnected_at: Nanoseconds | None = time.monotonic_ns()
+        self.flush_at: Nanoseconds = NEVER
+        self.definitions = SentDefinitions()
+        self.loans = Loans(client, channel, table.unfinished, self._submit_loaned)
+        self._channel = channel
+        self._files = files
+        self._table, self._calls, self._outbox = table, table.unfinished, table.outbox
+        self._granted = self._submitted = 0  # the credit of this router, and how much of it is used
+        self._flush_count = GATHER  # this many gathered tasks are sent without waiting for `flush_at`
+        self._burst_until: Nanoseconds = 0
+        self._released_at: Nanoseconds = 0  # when a dependant was last submitted without waiting
+
+    def send_frame(self, frame: bytes) -> bool:
+        """Send a message of one frame. Return whether a router takes messages."""
+        return self._channel.send(ROUTER, [frame])
+
+    def few_in_flight(self) -> bool:
+        """Return whether so few tasks are in flight that the program is probably waiting for each."""
+        return len(self._calls) <= self.workers
+
+    def announce(self, program: p.Definition) -> None:
+        """Send a program's definition ahead of its first call, so that workers can start runners for it."""
+        definitions: list[p.Definition] = []
+        self.definitions.add(program, definitions)
+        self.definitions.program = program
+        if definitions and self.disconnected_at is None:  # otherwise `resend` sends it
+            self.send_frame(p.pack(p.SUBMIT, p.Submit(definitions)))
+
+    # -- when to send -------------------------------------------------------------------------------------------------
+    def put(self, call: Call, gather: bool) -> None:
+        """Send a new call now or soon. With `gather`, it waits for the caller's `flush`."""
+        may_loan = self.loans.by_worker and not gather and len(self._calls) <= self.workers
+        if may_loan and self.loans.maybe_send(call, self._files.flag, self.definitions):
+            return
+        self._outbox.append(call)
+        self.room -= 1
+        if gather or self.disconnected_at is not None:
+            return
+        if self.flush_at == NEVER:
+            self._gather_or_flush()
+        elif len(self._outbox) >= self._flush_count or time.monotonic_ns() >= self.flush_at:
+            self.flush_gathered()
+
+    def expect_dependant(self) -> None:
+        """Begin a burst if dependants are released in quick succession.
+
+        While a loop builds a graph, the workers keep up with it, so `put` alone would send each task singly.
+        """
+        before, self._released_at = self._released_at, time.monotonic_ns()
+        if self._calls and self.flush_at == NEVER and self._released_at < before + GATHER_NS:
+            self.flush_at, self._flush_count = self._released_at + BURST_NS, TASKS_PER_FRAME
+            self._channel.kick()
+
+    def _gather_or_flush(self) -> None:
+        now = time.monotonic_ns()
+        if now < self._burst_until:
+            self.flush_at, self._flush_count = now + BURST_NS, TASKS_PER_FRAME
+        elif len(self._calls) - len(self._outbox) >= PLENTY_PER_WORKER * self.workers:
+            self.flush_at, self._flush_count = now + GATHER_NS, GATHER
+        else:
+            self.flush()
+            return
+        self._channel.kick()
+
+    def flush_gathered(self) -> None:
+        is_burst = len(self._outbox) >= BURST
+        self.flush()
+        self._burst_until = time.monotonic_ns() + BURST_NS if is_burst else 0
+
+    def flush(self) -> None:
+        """Send the calls in the outbox, as far as the router has granted credit."""
+        with self._channel.lock:
+            self.flush_at = NEVER
+            while self._outbox and self.disconnected_at is None and self._granted > self._submitted:
+                batch = self._table.pop_batch(min(TASKS_PER_FRAME, self._granted - self._submitted))
+                flag = self.direct_flag if self.few_in_flight() else 0
+                if flag and not runner.inside and all(map(is_loanable, batch)):
+                    flag |= p.LOANABLE
+                if not self._send_calls(batch, flag):
+                    self._outbox.extendleft(reversed(batch))
+                    return
+                self._submitted += len(batch)
+
+    # -- credit -------------------------------------------------------------------------------------------------------
+    def take_credit(self, update: p.Update) -> None:
+        self._granted = max(self._granted, update.granted)
+        self.workers = max(1, update.workers)
+
+    def use_credit(self) -> None:
+        """Send the calls that have waited for credit, except during a burst, and update `room`."""
+        if self._outbox and (self.flush_at == NEVER or self._flush_count == GATHER):
+            self.flush()
+        self.count_room()
+
+    def count_room(self) -> None:
+        """Update `room`: the unused credit; without a connection, the capacity of the next router's empty queue."""
+        if self.disconnected_at is None:
+            self.room = self._granted - self._submitted - self._table.count_unsent()
+        elif self.queue_max is not None:
+            self.room = self.queue_max - self._table.count_unsent()
+
+    # -- messages -----------------------------------------------------------------------------------------------------
+    def _send_calls(self, batch: list[Call], flag: int, lender: str = "") -> bool:
+        """Send one SUBMIT; return False if there is no connection. `lender`: the worker that may have the calls."""
+        if not batch:
+            return True
+        flag |= self._files.flag
+        definitions: list[p.Definition] = []
+        contexts: list[p.Context] = []
+        tasks = []
+        buffers: list[bytes] = []
+        prepared, function, context, added_flags = None, b"", b"", 0
+        for call in batch:
+            if call.prepared is not prepared:
+                prepared = call.prepared
+                function, context = prepared.function.key, prepared.context.wire.key
+                self.definitions.use(prepared, definitions, contexts)
+                # No direct answer for a task with retries: only the router knows whether a failure is final.
+                added_flags = flag & ~p.DIRECT if prepared.context.wire.options.retries else flag
+            call_buffers = call.buffers
+            if call_buffers is None:
+                tasks.append(p.Submission(call.number, function, context, call.payload, call.flags | added_flags))
+            else:
+                tasks.append(
+                    p.Submission(
+                        call.number, function, context, call.payload, call.flags | added_flags, len(call_buffers)
+                    )
+                )
+                buffers += call_buffers
+        forgotten = self.definitions.forget(self._calls.values()) if self.definitions.is_over_limit() else []
+        submit = p.Submit(definitions, contexts, forgotten, tasks, lender)
+        if not self._channel.send(ROUTER, [p.pack(p.SUBMIT, submit), *buffers]):
+            self.disconnect()
+            return False
+        if definitions:
+            self._warn_of_size(definitions)
+        for call in batch:
+            call.sent = True
+        return True
+
+    def _submit_loaned(self, call: Call, worker: str) -> None:
+        if self.disconnected_at is None:  # otherwise `resend` sends it
+            self._send_calls([call], p.RESUBMITTED | p.LOANED, worker)
+
+    def _warn_of_size(self, definitions: list[p.Definition]) -> None:
+        for definition in definitions:
+            if len(definition.blob) >= LARGE_BYTES and definition.blob[0] != Kind.SCATTERED:
+                self.log(logging.WARNING, LARGE_WARNING, definition.name, len(definition.blob) / 1e6)
+
+    def log(self, level: int, text: str, *arguments: object) -> None:
+        """Log a message once the lock has been released."""
+        if LOGGER.isEnabledFor(level):
+            self._channel.after(LOGGER.log, level, text, *arguments)
+
+    # -- a change of router -------------------------------------------------------------------------------------------
+    def connect(self, hello: p.Hello) -> bool:
+        """Greet a router, which has granted no credit yet. Return False if the greeting cannot be sent."""
+        self.disconnected_at = None
+        self._granted = self._submitted = 0
+        if not self.send_frame(p.pack(p.HELLO, hello)):
+            self.disconnect()
+        return self.disconnected_at is None
+
+    def disconnect(self) -> None:
+        if self.disconnected_at is None:
+            self.disconnected_at = time.monotonic_ns()
+        self.count_room()
+
+    def resend(self) -> bool:
+        """Send the program again, and all calls that were sent and have no result. Return False if that fails."""
+        previous, self.definitions = self.definitions, SentDefinitions()
+        if previous.program is not None:  # keep its runners alive, even if no task is in flight
+            self.announce(previous.program)
+        for call in self._calls.values():
+            if call.buffers is not None:
+                call.payload, call.buffers = self._files.renew(call.payload, call.buffers)
+        for number, worker in self.loans.registered.items():
+            loaned = self._calls.get(number)
+            if loaned is not None and loaned.sent and not self._send_calls([loaned], p.RESUBMITTED | p.LOANED, worker):
+                return False
+        calls = [call for number, call in self._calls.items() if call.sent and not self.loans.has_carried(number)]
+        for start in range(0, len(calls), TASKS_PER_FRAME):
+            if not self._send_calls(calls[start : start + TASKS_PER_FRAME], p.RESUBMITTED):
+                return False
+        if forgotten := [key for key in previous if key not in self.definitions]:  # in case it is the same router
+            self.send_frame(p.pack(p.SUBMIT, p.Submit(forgotten=forgotten)))
+        return True

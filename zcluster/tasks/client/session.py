@@ -1,0 +1,224 @@
+"""The reconnecting half of a client's connection: it greets each router, and gives up when none will come.
+
+    router --WHO-->  HELLO, and all unfinished calls again  --> UPDATE    the router has accepted this client
+                     (repeated after HELLO_NS)              --> REFUSED   all calls fail, until another router accepts
+
+Unfinished calls also fail if no router has ever answered within ROUTER_S, or if there has been none for that long and
+the cluster's files show why. If the cluster was removed and created again, the session follows to the new one.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.client.channel import Channel
+from zcluster.client.lookup import find_successor, why_silent
+from zcluster.config import CLIENT, ClusterSpec, command
+from zcluster.errors import Conflict, Error, Timeout
+from zcluster.system import guests
+from zcluster.tasks import protocol as p
+from zcluster.tasks.client.call import Call
+from zcluster.tasks.client.cancellation import Cancellations
+from zcluster.tasks.client.sender import ROUTER, Sender
+from zcluster.tasks.direct import answers_endpoint
+from zcluster.tasks.shared_files import ClientFiles
+from zcluster.transport import marks
+from zcluster.transport.sockets import Security
+
+ANSWERS: Final = 1
+"""The key of the channel's socket for direct answers."""
+CHECK_CLUSTER_NS: Final = 1_000 * MS
+"""While tasks are in flight: the interval between checks whether the cluster is gone or was replaced."""
+HELLO_NS: Final = 1_000 * MS
+"""HELLO is repeated after this time without a reply."""
+ROUTER_S: Final = 30.0
+"""Maximum time to wait for a router. A restart takes a second or two."""
+
+
+class Owner(Protocol):
+    """The parts of `Link` that its session uses."""
+
+    id: int
+    channel: Channel
+    files: ClientFiles
+    calls: dict[int, Call]
+    sender: Sender
+    cancellations: Cancellations
+
+    def is_idle(self) -> bool: ...
+
+    def fail_all(self, error: BaseException) -> None: ...
+
+
+class Session:
+    """A client's standing with the router. Methods need the channel's lock, unless they say otherwise.
+
+    Args:
+        is_forked: see `Hello`.
+    Attributes:
+        refused: if set, new calls fail with this error.
+        was_accepted: some router has sent an update.
+        may_retire: a router has accepted this client, and RETIRE has not been sent to it yet.
+        check_at: the next check whether the cluster is gone or was replaced; NEVER while no call is unfinished.
+    """
+
+    def __init__(self, link: Owner, spec: ClusterSpec, is_forked: bool) -> None:
+        self.spec = spec
+        self.refused: Error | None = None
+        self.was_accepted = False
+        self.may_retire = False
+        self.check_at: Nanoseconds = NEVER
+        self._give_up_at: Nanoseconds = NEVER  # set while waiting for the first router
+        self._hello_again_at: Nanoseconds = NEVER  # set while waiting for the reply to HELLO
+        self._refused_by_router = False  # `refused` lasts only until another router accepts this client
+        self._incarnation = 0  # of the router that sent the last WHO
+        self._is_forked = is_forked
+        self._link, self._channel, self._sender = link, link.channel, link.sender
+
+    # -- greeting -----------------------------------------------------------------------------------------------------
+    def on_who(self, who: p.Who) -> None:
+        is_same_router, self._incarnation = who.incarnation == self._incarnation, who.incarnation
+        if self._refused_by_router and is_same_router:
+            return  # it would only refuse again
+        if self._hello_again_at == NEVER:  # otherwise the router asked before our HELLO had arrived
+            self._introduce()
+
+    def _introduce(self) -> None:
+        """Register with a new router and resubmit unfinished tasks."""
+        self.listen()  # a cluster that was stopped has removed all sockets
+        self.open_files()
+        pid, ticks, namespace = marks.own_id()
+        if guests.is_unseen_by(self.spec.path, "router"):
+            marks.hold(self.spec.path)
+        link, sender = self._link, self._sender
+        hello = p.Hello(p.PROTOCOL, self.spec.cluster_id, link.id, p.PYTHON, pid, ticks, self._is_forked, namespace)
+        if not sender.connect(hello):
+            self._hello_again_at = NEVER
+            return
+        self._hello_again_at = time.monotonic_ns() + HELLO_NS
+        if self.was_accepted:
+            sender.log(logging.INFO, "the router was replaced; unfinished tasks resubmitted: %d", len(link.calls))
+        if sender.resend():
+            link.cancellations.resend()
+            sender.count_room()
+
+    def listen(self) -> None:
+        """Open the socket for direct answers, if the cluster has them."""
+        endpoint = answers_endpoint(self.spec, self._link.id)
+        self._sender.direct_flag = 0
+        if endpoint is not None:
+            self._channel.remove(ANSWERS)
+            with suppress(OSError):  # then answers come through the router
+                self._channel.listen(ANSWERS, endpoint)
+                self._sender.direct_flag = p.DIRECT
+
+    def open_files(self) -> None:
+        """Make the directory of shared files, unless the router cannot see this client and would remove them."""
+        if self.spec.settings.transport == "ipc" and not guests.is_unseen_by(self.spec.path, "router"):
+            self._link.files.open(self.spec.directory, self.spec.socket_directory)
+
+    def on_update(self) -> None:
+        """Note that the router has accepted this client."""
+        if not self.was_accepted or self._hello_again_at != NEVER:
+            self.was_accepted = self.may_retire = True
+            self._sender.queue_max = self.spec.settings.queue_max
+            self._give_up_at = self._hello_again_at = NEVER
+        if self._refused_by_router:
+            self.refused, self._refused_by_router = None, False
+
+    def on_refused(self, refused: p.Refused) -> None:
+        self._hello_again_at = NEVER
+        if self._follow_successor():
+            return
+        text = refused.text
+        if refused.protocol < p.PROTOCOL:  # the text of an older router names a harsher remedy
+            text = (
+                "the cluster runs an older version of zcluster, which cannot run this program's tasks; "
+                f"upgrade it node by node: {command(self.spec.path)} restart"
+            )
+        if self.refused is None or self._refused_by_router:
+            self.refused, self._refused_by_router = Conflict(text), True
+        self._link.fail_all(self.refused)
+
+    def close(self) -> None:
+        """Stop greeting."""
+        self._hello_again_at = NEVER
+
+    # -- a missing router ---------------------------------------------------------------------------------------------
+    def watch(self, is_submitted: bool) -> None:
+        """Start the deadlines for a new call. `is_submitted`: it needs a router now, and does not wait for inputs."""
+        if self.check_at == NEVER:
+            self.check_at = time.monotonic_ns() + CHECK_CLUSTER_NS
+            self._channel.kick()
+        if is_submitted and not self.was_accepted and self._give_up_at == NEVER:
+            self._give_up_at = time.monotonic_ns() + int(ROUTER_S * 1e9)
+            self._channel.kick()
+
+    def next_deadline(self) -> Nanoseconds:
+        return min(self._give_up_at, self.check_at, self._hello_again_at)
+
+    def on_deadline(self, now: Nanoseconds) -> None:
+        if now >= self._give_up_at:
+            self._give_up_at = NEVER
+            self._link.fail_all(self._no_router())
+        if now >= self.check_at:
+            self._check_cluster(now)
+        if now >= self._hello_again_at:
+            self._introduce()
+
+    def _check_cluster(self, now: Nanoseconds) -> None:
+        link = self._link
+        link.files.sweep(link.calls)
+        self.check_at = NEVER if link.is_idle() else now + CHECK_CLUSTER_NS
+        if link.calls and self._sender.disconnected_at is not None and self._hello_again_at == NEVER and self._ping():
+            self._introduce()  # a router sends WHO only once, and our HELLO may have failed
+        if not self._follow_successor() and link.calls and self._is_router_lost() and (reason := why_silent(self.spec)):
+            link.fail_all(Timeout(f"the task has no result: {reason}"))
+
+    def _follow_successor(self) -> bool:
+        """If the cluster was removed and created again, connect to the new one and return True."""
+        successor = find_successor(self.spec)
+        if successor is None:
+            return False
+        self.spec = successor
+        self._sender.log(logging.WARNING, "the cluster was removed, and another one made in its place")
+        if self.was_accepted:
+            self._sender.queue_max = successor.settings.queue_max
+        self._sender.disconnect()
+        self._channel.use(Security.load(successor))
+        self._channel.connect(ROUTER, successor.endpoint("router", CLIENT))  # the router will send WHO
+        return True
+
+    def wait(self, done: Callable[[], bool]) -> bool:
+        """Block, without the lock, until `done()`. Return False after ROUTER_S without a router. Raises: Closed."""
+        while not self._channel.wait(done, ROUTER_S):
+            with self._channel.lock:
+                if self._is_router_lost():
+                    return False
+        return True
+
+    def wait_to_submit(self, may_submit: Callable[[], bool]) -> None:
+        """Like `wait`, but raise Timeout if there is no router."""
+        if not self.wait(may_submit):
+            raise self._no_router()
+
+    def _is_router_lost(self) -> bool:
+        """Return whether there has been no router for ROUTER_S."""
+        sender = self._sender
+        if sender.disconnected_at is None and not self._ping():
+            sender.disconnect()
+        return sender.disconnected_at is not None and time.monotonic_ns() - sender.disconnected_at >= ROUTER_S * 1e9
+
+    def _ping(self) -> bool:
+        return self._sender.send_frame(p.pack(p.PING))
+
+    def _no_router(self) -> Timeout:
+        return Timeout(
+            f"the router of {self.spec.name!r} has not answered for {ROUTER_S:g} s; the task was not submitted. "
+            f"What is wrong, and what helps: {command(self.spec.path)} status"
+        )
