@@ -786,6 +786,21 @@ def test_submodules_that_the_program_has_imported_are_there(tmp_path: Path) -> N
     )
 
 
+def test_an_object_that_a_library_exports_on_first_use_is_found(tmp_path: Path) -> None:
+    pytest.importorskip("pydantic")
+    script(
+        tmp_path,
+        """
+        import uuid, pydantic
+        class Order(pydantic.BaseModel):
+            key: pydantic.UUID4 | None = None
+        def parse(text): return Order(key=text)
+        key = uuid.uuid4()
+        assert run(parse, str(key)) == Order(key=key)
+        """,
+    )
+
+
 # -- what cannot travel -----------------------------------------------------------------------------------------------
 def test_an_unpicklable_global_says_why_when_it_is_used(tmp_path: Path) -> None:
     script(

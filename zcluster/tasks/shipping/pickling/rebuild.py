@@ -106,7 +106,10 @@ def refer(module: str, variable: str) -> Any:
     """Return the value of a global in this process."""
     if receiver is not None:
         receiver.need_now(GlobalName(module, variable))
-    return globals_of(module)[variable]
+    namespace = globals_of(module)
+    if variable in namespace or module.startswith("="):
+        return namespace[variable]
+    return getattr(sys.modules[module], variable)  # a module's `__getattr__` may create it on first use
 
 
 class Reference:
