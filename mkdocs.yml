@@ -45,6 +45,7 @@ nav: # in the order of docs/README.md
           - reference/clusters-and-clients.md
           - reference/store.md
           - reference/actors.md
+          - reference/services.md
           - reference/map-reduce.md
           - reference/jobs.md
           - reference/streams.md

@@ -57,6 +57,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         Unknown,
         UnknownActor,
         UnknownJob,
+        UnknownService,
         Unpicklable,
         WorkerDied,
         WrongCluster,
@@ -70,6 +71,9 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
     from zcluster.mapreduce.rows import rows
+    from zcluster.services.batching import batched
+    from zcluster.services.definition import service
+    from zcluster.services.handle import ServiceHandle
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -111,6 +115,7 @@ __all__ = [
     "OverMemory",
     "PathTooLong",
     "QuorumChanged",
+    "ServiceHandle",
     "StorageError",
     "TaskFuture",
     "TaskTimeout",
@@ -119,6 +124,7 @@ __all__ = [
     "Unknown",
     "UnknownActor",
     "UnknownJob",
+    "UnknownService",
     "Unpicklable",
     "Versioned",
     "WorkerDied",
@@ -126,6 +132,7 @@ __all__ = [
     "WrongType",
     "__version__",
     "apps",
+    "batched",
     "bounded",
     "connect",
     "consumer",
@@ -135,6 +142,7 @@ __all__ = [
     "objects",
     "progress",
     "rows",
+    "service",
     "worker_number",
 ]
 
@@ -151,8 +159,10 @@ _MODULES = {
     "JobInfo": "zcluster.jobs.info",
     "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
+    "ServiceHandle": "zcluster.services.handle",
     "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.machines.kv.operations",
+    "batched": "zcluster.services.batching",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "consumer": "zcluster.apps.consumers",
@@ -161,6 +171,7 @@ _MODULES = {
     "lines": "zcluster.mapreduce.lines",
     "progress": "zcluster.tasks.client.progress",
     "rows": "zcluster.mapreduce.rows",
+    "service": "zcluster.services.definition",
     "worker_number": "zcluster.tasks.worker.startup",
 }
 """The module of each public name. All other public names are in `zcluster.errors`."""

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from zcluster.jobs.aio import AsyncJobs
     from zcluster.jobs.client import Jobs
     from zcluster.mapreduce.result import MapReduceResult
+    from zcluster.services.backend import ServiceBackend
+    from zcluster.services.handle import ServiceHandle
     from zcluster.streams.aio import AsyncStream
     from zcluster.streams.backend import StreamBackend
     from zcluster.streams.blocking import Stream
@@ -289,6 +291,26 @@ class Client:
     def actor_backend(self) -> ActorBackend:
         """The backend behind `actor` and `actors`."""
         return self.systems.tasks.actor_backend(self.pool)
+
+    def service(self, service: str | type[T], *, timeout: float | None = None) -> ServiceHandle[T]:
+        """Return a handle of a service, given by its name or class. Its methods return futures. See docs/services.md.
+
+        The handle stands for the name: nothing is checked before its first call, and it outlasts deploys, `down` and
+        `up`, and this client. The option `retries` of this client replaces the service's.
+
+        Args:
+            timeout: seconds for which a call waits while the service has no replica. By default this client's option
+                `timeout`, or else 60.
+        Raises: InvalidInput, WrongType, NotSupported.
+        """
+        from zcluster.services.handle import open_handle
+
+        return open_handle(self.service_backend, service, timeout, self.pool.task_options)
+
+    @property
+    def service_backend(self) -> ServiceBackend:
+        """The backend behind `service`."""
+        return self.systems.tasks.service_backend(self.systems.store)
 
     @overload
     def options(self, **options: Unpack[TaskOptions]) -> Client: ...
@@ -541,6 +563,17 @@ class AsyncClient:
     def actor_backend(self) -> ActorBackend:
         """Like `Client.actor_backend`."""
         return self.systems.tasks.actor_backend(self.tasks)
+
+    def service(self, service: str | type[T], *, timeout: float | None = None) -> ServiceHandle[T]:
+        """Like `Client.service`. The handle is the same: its futures can be awaited."""
+        from zcluster.services.handle import open_handle
+
+        return open_handle(self.service_backend, service, timeout, self.tasks.task_options)
+
+    @property
+    def service_backend(self) -> ServiceBackend:
+        """Like `Client.service_backend`."""
+        return self.systems.tasks.service_backend(self.systems.store)
 
     async def scatter(self, value: T) -> T:
         """Like `Client.scatter`."""

@@ -200,6 +200,12 @@ class UnknownActor(Error, LookupError):
     exit_code = 9
 
 
+class UnknownService(Error, LookupError):
+    """No deployed module has a service of this name."""
+
+    exit_code = 9
+
+
 class CallCycle(Error):
     """A call of an actor was refused before it started, because the actor waits for it, directly or through others."""
 

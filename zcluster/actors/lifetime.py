@@ -17,7 +17,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -73,6 +73,15 @@ class Created(NamedTuple):
     ownership: Ownership | None  # None for an actor with a name
 
 
+class Entry(NamedTuple):
+    """The task of an actor's process: `function(actor_id, *args, **kwargs)`, in a runner of `program`."""
+
+    program: Program
+    function: Callable[..., None]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
 # -- creating ---------------------------------------------------------------------------------------------------------
 def create(
     backend: ClusterTaskBackend,
@@ -89,6 +98,11 @@ def create(
     Raises: InvalidInput, WrongType, Unpicklable, Conflict, StorageError, NotRunning, Timeout, Closed.
     """
     check_class(cls, options.name)
+    return launch(backend, cls, Entry(Program.current(), process.run_actor, (cls, *args), kwargs), options, methods)
+
+
+def launch(backend: ClusterTaskBackend, cls: type, entry: Entry, options: Options, methods: Iterable[str]) -> Created:
+    """Do `create` with any task that serves an instance of `cls`."""
     link = backend.open()
     spec = link.spec
     if not load_spec(spec.directory).settings.workers:
@@ -110,7 +124,7 @@ def create(
         created_at=time.time(),
         restarts=int(options.get("restarts") or 0),
     )
-    record = _register(link.spec, wanted, _make_recipe(wanted.id, cls, args, kwargs, options, link.id))
+    record = _register(link.spec, wanted, _make_recipe(wanted.id, cls, entry, options, link.id))
     if record.class_name != wanted.class_name:
         raise Conflict(
             f"{record.label} is a {record.class_name}, not a {wanted.class_name}; choose another name, or end that "
@@ -139,17 +153,15 @@ def check_class(cls: type, name: str) -> None:
         )
 
 
-def _make_recipe(
-    actor_id: str, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, client: int
-) -> Recipe:
-    program, options = Program.current(), Options(output=options.output)
-    prepared = program.prepare(process.run_actor, options)
+def _make_recipe(actor_id: str, cls: type, entry: Entry, options: Options, client: int) -> Recipe:
+    program, args, kwargs = entry.program, entry.args, entry.kwargs
+    prepared = program.prepare(entry.function, Options(output=options.output))
     futures: Futures = {}
     try:
-        prepared, data, buffers = program.add_arguments(prepared, (actor_id, cls, *args), kwargs, futures=futures)
+        prepared, data, buffers = program.add_arguments(prepared, (actor_id, *args), kwargs, futures=futures)
     except Unpicklable as error:
         with collecting():
-            culprit = payload.culprit(args, kwargs).replace("the arguments", "the class or an argument")
+            culprit = payload.culprit(args[1:], kwargs).replace("the arguments", "the class or an argument")
         cause = error.__cause__
         raise Unpicklable(f"{culprit} of the actor {cls.__qualname__} cannot be pickled: {cause}") from cause
     if futures:  # the recipe holds their results, so that a restart needs nothing of the creator

@@ -307,7 +307,7 @@ class Links:
         self.callbacks = Callbacks(self.channel)
         self.relays = Callbacks(self.channel)  # for dependants, which no done-callback may delay
         self._links: dict[str, Link] = {}
-        self._numbers = itertools.count(1)
+        self.numbers = itertools.count(1)
         self._has_flushed = False
         if (util := sys.modules.get("multiprocessing.util")) is not None:  # its forked children skip `atexit`
             util.Finalize(None, _flush_at_exit, exitpriority=0)
@@ -319,10 +319,7 @@ class Links:
             link.wait_for_room()
         with Shield():
             with self.channel.lock:
-                link = self._links.get(actor_id)
-                if link is None:
-                    link = self._links[actor_id] = Link(self, spec, actor_id)
-                call.number = next(self._numbers)
+                link, call.number = self.link_to(spec, actor_id), next(self.numbers)
                 if futures:
                     inputs = call.inputs = Inputs(futures, partial(link.on_inputs_ready, call))
                 link.add(call)
@@ -332,6 +329,13 @@ class Links:
             except Error:
                 call.cancel()
                 raise
+
+    def link_to(self, spec: ClusterSpec, actor_id: str, kind: type[Link] = Link) -> Link:
+        """Return the link to an actor, and make it if there is none. Needs the lock."""
+        link = self._links.get(actor_id)
+        if link is None:
+            link = self._links[actor_id] = kind(self, spec, actor_id)
+        return link
 
     def forget(self, link: Link) -> None:
         """Drop a link that has neither calls nor a connection. Needs the lock."""

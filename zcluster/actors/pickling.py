@@ -71,6 +71,12 @@ def _is_made_by(make: object, reduced: Any) -> bool:
     return type(reduced) is tuple and reduced[0] is make
 
 
+def has_bytecode(data: bytes, buffers: Sequence[Any] | None) -> bool:
+    """Return whether a value has a function that only the same version of Python can unpickle."""
+    name = _make_function.__name__.encode()
+    return name in data or (buffers is not None and len(buffers) > 0 and name in bytes(buffers[0]))
+
+
 # -- called while unpickling; running actors of an earlier release know these names -----------------------------------
 def _make_function(code: bytes, namespace: dict[str, Any], cells: tuple[types.CellType, ...] | None) -> Any:
     namespace["__builtins__"] = builtins

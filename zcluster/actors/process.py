@@ -6,7 +6,9 @@ import atexit
 import gc
 import io
 import os
-from contextlib import ExitStack, suppress
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
@@ -22,13 +24,19 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
     from zcluster.actors import server  # the creator imports this module too, and needs no server
 
+    with become_actor(actor_id) as listeners:
+        server.serve(server.Server(cls, listeners, actor_id), cls, lambda: cls(*args, **kwargs))
+
+
+@contextmanager
+def become_actor(actor_id: str) -> Iterator[list[socket.socket]]:
+    """Make this runner an actor, and yield the sockets on which its callers connect."""
     startup.actor_id = actor_id
     atexit.register(_flush_files)  # runs after the actor's own handlers
     liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
     with ExitStack() as opened:
         path = socket_file_of(load_spec(startup.directory).socket_directory, actor_id, os.getpid())
-        listeners = Addresses(address_of(actor_id, os.getpid()), path).listen(opened)
-        server.serve(cls, lambda: cls(*args, **kwargs), listeners, actor_id)
+        yield Addresses(address_of(actor_id, os.getpid()), path).listen(opened)
 
 
 def _flush_files() -> None:

@@ -20,6 +20,7 @@ import time
 import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager
 from contextvars import copy_context
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -234,14 +235,16 @@ class Server:
             self._running.add(call)
             return call
 
-    def _invoke(self, call: IncomingCall) -> Any:
-        request, buffers, call.buffers = call.request, call.buffers, None
+    def _load_arguments(self, call: IncomingCall) -> tuple[Any, dict[str, Any]]:
+        buffers, call.buffers = call.buffers, None
         try:
-            args, kwargs = load_arguments(request.data, buffers)
+            return load_arguments(call.request.data, buffers)
         except Exception as error:
             raise Unpicklable(f"the actor cannot unpickle the arguments of {self._name(call)}(): {error}") from error
-        del buffers
-        return getattr(self._instance, request.method)(*args, **kwargs)
+
+    def _invoke(self, call: IncomingCall) -> Any:
+        args, kwargs = self._load_arguments(call)
+        return getattr(self._instance, call.request.method)(*args, **kwargs)
 
     def _returned(self, call: IncomingCall, value: Any) -> Outcome:
         self._exit_if_forked(None)
@@ -346,13 +349,16 @@ class Server:
                 self._queued.move_to_end(call, last=False)
         return None
 
-    def run_async(self, construct: Callable[[], object]) -> NoReturn:
+    def _open_runner(self) -> AbstractContextManager[asyncio.Runner]:
         import asyncio
 
+        return asyncio.Runner()
+
+    def run_async(self, construct: Callable[[], object]) -> NoReturn:
         async def construct_in_loop() -> None:
             self._construct(construct)
 
-        with asyncio.Runner() as runner:
+        with self._open_runner() as runner:
             loop, context = runner.get_loop(), copy_context()
             loop.set_exception_handler(_report_unless_interrupted)
             runner.run(construct_in_loop(), context=context)
@@ -452,9 +458,8 @@ def _is_async(method: Any) -> bool:
     return inspect.iscoroutinefunction(method) or any(map(inspect.isasyncgenfunction, (method, inspect.unwrap(method))))
 
 
-def serve(cls: type, construct: Callable[[], object], listeners: list[socket.socket], actor_id: str) -> NoReturn:
+def serve(server: Server, cls: type, construct: Callable[[], object]) -> NoReturn:
     """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
-    server = Server(cls, listeners, actor_id)
     monitor.watch_actor(server)
     try:
         if any(_is_async(getattr(cls, name, None)) for name in method_names(cls)):

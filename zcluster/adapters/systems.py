@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
+    from zcluster.services.backend import ServiceBackend
     from zcluster.streams.backend import StreamBackend
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.cluster import ClusterTaskBackend
@@ -86,6 +87,10 @@ class System:
 
     def end_actors(self, tasks: TaskPool | AsyncTasks) -> None:
         """End the actors without a name that were created through `tasks`, unless closing it ends them anyway."""
+
+    def service_backend(self, store: System) -> ServiceBackend:
+        """Return the backend for services whose replicas run here, and whose records are in `store`."""
+        raise NotSupported(f"{self.name} has no services: deploy them to a zcluster cluster, or use Ray with etcd")
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
         """Return the backend for blocking or async stream handles. `kv` returns the client's store of the same kind."""
@@ -167,6 +172,11 @@ class ClusterSystem(System):
             from zcluster.actors.lifetime import end_owned
 
             end_owned(cast("ClusterTaskBackend", tasks.backend))
+
+    def service_backend(self, store: System) -> ServiceBackend:
+        from zcluster.services.cluster import ClusterServices
+
+        return ClusterServices(self.spec.directory)
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
         from zcluster.streams.cluster import ClusterStreams

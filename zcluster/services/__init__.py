@@ -1,0 +1,20 @@
+"""Services: classes whose replicas a deployment keeps alive, and that any program calls by name.
+
+A replica is an actor. Calls go straight to it; the store only tells callers which replicas there are.
+
+    caller                              store                           deployed program
+    handle -> Route <--follows-- ServiceRecord <--publishes-- Keeper: starts, probes, scales and drains replicas
+                |  '--reports--> calls that wait --watches-->   |
+                '--------------- calls ---------> replica <-----'
+
+    definition, batching    the decorators, and running a batch
+    handle, routing         the caller's side
+    keeper, scaling         the deployment's side
+    records, overview       the store's keys, and their summary for `status`
+    backend                 the interface that a cluster and Ray implement
+    cluster, replica, gauge that interface for a cluster
+
+Guarantees:
+  * A call begins at most once, unless `retries` asks for more. Calls have no order.
+  * A replica that drains hands new calls back, and one that dies fails only the calls that it had begun.
+"""

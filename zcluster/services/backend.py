@@ -1,0 +1,161 @@
+"""The interface between services and the systems that host their replicas: a zcluster cluster, or Ray."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
+
+import msgspec
+
+from zcluster.apps.parts import declaration_of, declared
+from zcluster.base.histogram import Histogram
+from zcluster.errors import Conflict
+from zcluster.services.records import LATENCY_MS, Counts
+
+if TYPE_CHECKING:
+    from zcluster.apps.parts import Host
+    from zcluster.client.kv.blocking import KV
+    from zcluster.services.routing import RoutedCall
+
+program = ""
+"""In a replica: `ServiceRecord.program` of its keeper."""
+
+Question = Literal["now", "when called", "drain"]
+"""When a replica answers a probe: at once; once it has a call; or at once, handing back all later calls."""
+PROBE: Final = "__probe__"
+
+
+class Reading(msgspec.Struct, frozen=True):
+    """A replica's answer to a probe.
+
+    Attributes:
+        at_ns: the time on the replica's clock.
+        load: its unanswered calls.
+        load_ns: the sum of the times that all calls have spent in it, so its growth gives the mean load.
+        longest_ns: for how long its oldest running call has run, generators aside; `longest` is that call's method.
+    """
+
+    pid: int
+    at_ns: int
+    load: int
+    load_ns: int
+    counts: Counts
+    longest_ns: int = 0
+    longest: str = ""
+
+
+class Meter:
+    """Counts the calls of one replica. Its owner provides the locking."""
+
+    def __init__(self) -> None:
+        self.load = 0
+        self._errors = 0
+        self._latency = Histogram(LATENCY_MS)
+        self._arrivals_ns = 0  # the sum of the times of arrival of the unanswered calls
+
+    def arrived(self, at_ns: int) -> None:
+        self.load += 1
+        self._arrivals_ns += at_ns
+
+    def answered(self, arrived_at_ns: int, has_failed: bool) -> None:
+        self.load -= 1
+        self._arrivals_ns -= arrived_at_ns
+        self._errors += has_failed
+        self._latency.add(time.monotonic_ns() - arrived_at_ns)
+
+    def read(self, pid: int) -> Reading:
+        now, latency = time.monotonic_ns(), self._latency
+        load_ns = latency.sum + self.load * now - self._arrivals_ns
+        return Reading(pid, now, self.load, load_ns, Counts(self._errors, tuple(latency.counts), latency.sum))
+
+
+class Blueprint(NamedTuple):
+    """What a new process needs to become a replica.
+
+    Attributes:
+        cls: None in a fork of the deployed program, which finds the class by `name`.
+        set_up: see `Host`.
+    """
+
+    name: str
+    cls: type | None
+    program: str
+    set_up: Callable[[], None]
+
+    def load(self) -> type:
+        """Set this process up, and return the class. Raises: the error of the user's code; Conflict."""
+        global program
+        program = self.program
+        self.set_up()
+        if self.cls is not None:
+            return self.cls
+        for target in list(declared):
+            declaration = declaration_of(target)
+            if isinstance(target, type) and declaration is not None and declaration.name == self.name:
+                return target
+        raise Conflict(f"the module on disk no longer has the service {self.name}; deploy it again")
+
+
+class ReplicaRef(Protocol):
+    """A keeper's reference to a replica. `address` lets any process reach it."""
+
+    @property
+    def address(self) -> str: ...
+
+    def probe(self, question: Question) -> Future[Reading]:
+        """Ask for a reading. The answer waits for the constructor, and is ActorDied if the replica is dead."""
+
+    def end(self, cause: str) -> None:
+        """End the replica, and wait for that. Raises: Error."""
+
+
+class Launcher(Protocol):
+    """Starts the replicas of one keeper. They die with its program."""
+
+    def launch(self) -> ReplicaRef:
+        """Start a replica without waiting for its constructor. Raises: Error."""
+
+    def close(self) -> None: ...
+
+
+class Gauge(Protocol):
+    """What a caller can see of a replica without asking it."""
+
+    def load(self) -> int:
+        """Return its unanswered calls from all processes, or 0 if that is not known."""
+
+
+class Transport(Protocol):
+    """Carries the calls of one process. `lock` is reentrant, and guards the routes of that process and their calls."""
+
+    @property
+    def lock(self) -> AbstractContextManager[Any]: ...
+
+    def new_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RoutedCall:
+        """Return a call with a copy of the arguments. Raises: Unpicklable."""
+
+    def open_gauge(self, address: str) -> Gauge:
+        """Raises: OSError, if the replica is gone."""
+
+
+class ServiceBackend(Protocol):
+    """A system with services. It is hashable and picklable, and depends on no open client."""
+
+    def open_store(self) -> KV:
+        """Connect to the store that has the records. Raises: Error."""
+
+    def is_deployed(self, name: str) -> bool:
+        """Return whether a service that has no record at present may get one without a further deploy."""
+
+    def transport(self) -> Transport:
+        """Return a transport for this process. Raises: Error."""
+
+    def launcher(self, cls: type, blueprint: Blueprint, host: Host) -> Launcher:
+        """Return a launcher. This starts nothing."""
+
+
+def no_such_method(service: str, method: str, methods: Iterable[str]) -> AttributeError:
+    return AttributeError(f"the service {service} has no method {method!r}; it has: {', '.join(sorted(methods))}")

@@ -1,0 +1,224 @@
+"""The `ServiceBackend` for a zcluster cluster. A call is an actor's call that can move from one link to another."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import Future
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zcluster.actors import control
+from zcluster.actors.cluster import ClusterRef
+from zcluster.actors.future import CallFuture
+from zcluster.actors.link import Link, process_links
+from zcluster.actors.pickling import Arguments, dump_arguments
+from zcluster.client.channel import Shield
+from zcluster.config import ClusterSpec, load_spec
+from zcluster.errors import ActorDied, Error, Timeout
+from zcluster.services import gauge
+from zcluster.services.backend import PROBE, Blueprint, Question, Reading
+from zcluster.services.gauge import HANDED_BACK, GaugeFile
+from zcluster.services.routing import RoutedCall, Target
+from zcluster.system import deployments
+from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.protocol import DEFAULT
+from zcluster.tasks.shipping.program import Program
+
+if TYPE_CHECKING:
+    from zcluster.apps.parts import Host
+    from zcluster.client.kv.blocking import KV
+
+_LOBBY: Final = "of a service"
+
+
+class ClusterServices(NamedTuple):
+    """The services of the cluster in a directory."""
+
+    directory: str
+
+    def open_store(self) -> KV:
+        from zcluster.client.kv.blocking import KV
+
+        return KV(load_spec(self.directory))
+
+    def is_deployed(self, name: str) -> bool:
+        directory = Path(self.directory)
+        reports = (deployments.read_report(directory, one.name) for one in deployments.read_valid(directory))
+        return any(report is None or report.error or name in report.services for report in reports)
+
+    def transport(self) -> ClusterTransport:
+        return ClusterTransport(self.directory)
+
+    def launcher(self, cls: type, blueprint: Blueprint, host: Host) -> ClusterLauncher:
+        return ClusterLauncher(load_spec(self.directory), cls, blueprint, host.program or Program.current())
+
+
+# -- calling ----------------------------------------------------------------------------------------------------------
+class Lobby(Link):
+    """The link of the calls that no replica has: they wait for their inputs, or in their route. It sends nothing."""
+
+    def _send_ready(self) -> None:
+        pass
+
+
+class ReplicaGauge(GaugeFile):
+    """A gauge with the description of its cluster, whose socket directory may change with each `up`."""
+
+    def __init__(self, spec: ClusterSpec, actor_id: str) -> None:
+        super().__init__(gauge.path_of(spec.socket_directory, actor_id))
+        self.spec = spec
+
+
+class ClusterTransport:
+    """A `Transport` on the actors' links of this process. Raises: NotRunning, if there is no such cluster."""
+
+    def __init__(self, directory: str) -> None:
+        self._directory = directory
+        self.links = process_links()
+        self.lock = self.links.channel.lock
+        self.pid = os.getpid()
+        with self.lock:
+            self.lobby = self.links.link_to(load_spec(directory), _LOBBY, Lobby)
+
+    def new_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ServiceCall:
+        return ServiceCall(self, method, dump_arguments(method, args, kwargs))
+
+    def open_gauge(self, address: str) -> ReplicaGauge:
+        try:
+            return ReplicaGauge(load_spec(self._directory), address)
+        except Error as error:
+            raise OSError(str(error)) from None
+
+
+class ServiceCall(CallFuture[Any], RoutedCall):
+    """A call of a service. Its link settles it, and it then decides whether that is its end."""
+
+    _gauge: ReplicaGauge
+    _kept: Arguments | None = None  # a link lets go of the arguments that it has sent
+    _is_withdrawn = False
+
+    def __init__(self, transport: ClusterTransport, method: str, arguments: Arguments) -> None:
+        CallFuture.__init__(self, method, arguments, 0, None)
+        self._transport = transport
+
+    def begin(self) -> ServiceCall:
+        transport, futures = self._transport, self.arguments.inputs
+        with Shield():
+            with transport.lock:
+                self.number = next(transport.links.numbers)
+                self._enter_lobby()
+                if not futures:
+                    self.route.submit(self)
+                    return self
+                inputs = self.inputs = Inputs(futures, self._on_inputs_ready)
+            try:
+                inputs.watch(futures)
+            except Error:
+                self.cancel()
+                raise
+        return self
+
+    def _enter_lobby(self) -> None:
+        self.link = self._transport.lobby
+        self.link.unsent[self.number] = self
+
+    def _on_inputs_ready(self, failure: Ending | None) -> None:
+        self._transport.lobby.on_inputs_ready(self, failure)
+        with self._transport.lock:
+            if not self.done():
+                self.route.submit(self)
+
+    def send(self, target: Target) -> None:
+        assert isinstance(target.gauge, ReplicaGauge)
+        self._gauge, self._kept = target.gauge, self.arguments
+        del self.link.unsent[self.number]
+        self._transport.links.link_to(self._gauge.spec, target.address).add(self)
+
+    def refuse(self, error: BaseException) -> None:
+        self.link._fail([self], error)
+
+    def cancel(self, running: bool = False) -> bool:
+        self._is_withdrawn = not self.has_started or running
+        return super().cancel(running)
+
+    # -- its link's reports, with the lock ----------------------------------------------------------------------------
+    def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
+        if status == HANDED_BACK:
+            self._send_again(has_begun=False)
+        else:
+            self._leave_route()
+            super().settle(status, data, buffers)
+
+    def settle_cancelled(self) -> None:
+        self._leave_route()
+        super().settle_cancelled()
+
+    def set_result(self, result: Any) -> None:
+        """Take the iterator of a generator. Its replica's gauge counts it as load from now on."""
+        self._leave_route()
+        super().set_result(result)
+
+    def settle_error(self, error: BaseException) -> None:
+        if self.target is not None and isinstance(error, ActorDied | Timeout):
+            has_begun = self.has_started or self._gauge.has_begun(gauge.mark_of(self._transport.pid, self.number))
+            if self._send_again(has_begun, error):
+                return
+            error = self.route.death(self, error)
+        self._leave_route()
+        super().settle_error(error)
+
+    def _send_again(self, has_begun: bool, error: BaseException | None = None) -> bool:
+        """Give the call back to its route. Return False if it must fail instead."""
+        assert self._kept is not None
+        if not self.route.take_back(self, has_begun, error):
+            return False
+        if self._is_withdrawn and not has_begun:
+            self.settle_cancelled()
+            return True
+        self.arguments, self.has_started = self._kept, False
+        self._enter_lobby()
+        self.route.send_again(self)
+        return True
+
+    def _leave_route(self) -> None:
+        self._kept = None
+        self.route.release(self)
+
+
+# -- keeping ----------------------------------------------------------------------------------------------------------
+class ClusterReplica:
+    """A `ReplicaRef`. `ownership` ends the actor if the reference is dropped."""
+
+    def __init__(self, actor: ClusterRef) -> None:
+        self._actor = actor
+        self.address = actor.id
+
+    def probe(self, question: Question) -> Future[Reading]:
+        return self._actor.call(PROBE, (question,), {})
+
+    def end(self, cause: str) -> None:
+        control.end(self._actor.find_cluster(), self.address, cause)
+
+
+class ClusterLauncher:
+    """A `Launcher` whose replicas are runners of `program`."""
+
+    def __init__(self, spec: ClusterSpec, cls: type, blueprint: Blueprint, program: Program) -> None:
+        self._tasks = ClusterTaskBackend(spec, program)
+        self._cls = cls
+        self._blueprint = blueprint
+        self._program = program
+
+    def launch(self) -> ClusterReplica:
+        from zcluster.actors import lifetime  # callers need neither
+        from zcluster.services.replica import run_replica
+
+        spec, entry = self._tasks.spec, lifetime.Entry(self._program, run_replica, (self._blueprint,), {})
+        record, ownership = lifetime.launch(self._tasks, self._cls, entry, DEFAULT, ())
+        actor = ClusterRef(spec.directory, record.id, "", record.class_name, (), 0)
+        actor.ownership = ownership
+        return ClusterReplica(actor)
+
+    def close(self) -> None:
+        self._tasks.close()

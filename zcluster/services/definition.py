@@ -1,0 +1,166 @@
+"""The decorator `@zcluster.service`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, TypeVar, overload
+
+from zcluster.actors.handle import method_names
+from zcluster.apps.parts import Declaration, Host, Part, declaration_of, declare
+from zcluster.base.types import SECOND
+from zcluster.config import BALANCERS, Balance
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.jobs.options import Duration, checked_duration, checked_integer, checked_limit, checked_name
+from zcluster.services.batching import batching_of
+from zcluster.services.records import Interface
+from zcluster.services.scaling import Scaling
+
+C = TypeVar("C", bound=type)
+
+PLAIN_WINDOW: Final = 2
+"""A replica has one call or batch of a process running and the next one ready. Later ones wait for any replica."""
+ASYNC_CALLS_PER_REPLICA: Final = 10
+
+
+@dataclass(frozen=True)
+class Service(Declaration):
+    """The checked arguments of `service`."""
+
+    kind = "service"
+    name: str
+    interface: Interface
+    scaling: Scaling
+    start_timeout_s: float
+    timeout_s: float  # 0: no limit
+
+    def part(self, target: Callable[..., object], host: Host) -> Part:
+        from zcluster.services.keeper import Keeper  # callers that import the class need no keeper
+
+        assert isinstance(target, type)
+        return Keeper(target, self, host)
+
+
+@overload
+def service(cls: C, /) -> C: ...
+@overload
+def service(
+    *,
+    name: str | None = None,
+    replicas: int | tuple[int, int] = 1,
+    retries: int = 0,
+    balance: Balance = "least_loaded",
+    max_calls: int = 10_000,
+    calls_per_replica: int | None = None,
+    idle: Duration = 30,
+    timeout: Duration | None = None,
+    start_timeout: Duration = 600,
+) -> Callable[[C], C]: ...
+def service(
+    cls: C | None = None,
+    /,
+    *,
+    name: str | None = None,
+    replicas: int | tuple[int, int] = 1,
+    retries: int = 0,
+    balance: Balance = "least_loaded",
+    max_calls: int = 10_000,
+    calls_per_replica: int | None = None,
+    idle: Duration = 30,
+    timeout: Duration | None = None,
+    start_timeout: Duration = 600,
+) -> C | Callable[[C], C]:
+    """Make a class a service, whose replicas `zcluster deploy` keeps alive. The class itself stays as it is.
+
+    See docs/services.md.
+
+    Args:
+        name: for `client.service`. By default the name of the class.
+        replicas: their number, or the range (fewest, most) in which it follows the load.
+        retries: how often a call is sent again after its replica has died during it.
+        balance: how a call's replica is chosen; one of the router's policies.
+        max_calls: a call fails with Busy while the service has so many unanswered calls.
+        calls_per_replica: in a range, the unanswered calls that justify one replica. By default the largest batch
+            size, 10 for a class with async methods, or else 1.
+        idle: in a range, how long a replica stays after the load has last needed it.
+        timeout: a replica in which a call has run this long is replaced.
+        start_timeout: a constructor that takes this long counts as failed.
+    Raises: InvalidInput, WrongType.
+    """
+
+    def decorate(cls: C) -> C:
+        _check_class(cls)
+        if balance not in BALANCERS:
+            raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, not {balance!r}")
+        windows = {method: _window(getattr(cls, method)) for method in public_methods(cls)}
+        interface = Interface(
+            windows, checked_integer("retries", retries, 0), balance, checked_integer("max_calls", max_calls, 1)
+        )
+        per_replica = _usual_load(cls) if calls_per_replica is None else calls_per_replica
+        scaling = Scaling(
+            *_checked_range(replicas),
+            checked_integer("calls_per_replica", per_replica, 1),
+            checked_duration("idle", idle) / SECOND,
+        )
+        declaration = Service(
+            checked_name("the name of a service", cls.__name__ if name is None else name),
+            interface,
+            scaling,
+            checked_limit("start_timeout", start_timeout) / SECOND,
+            checked_limit("timeout", timeout) / SECOND,
+        )
+        return declare(cls, declaration)
+
+    return decorate if cls is None else decorate(cls)
+
+
+def service_of(cls: object) -> Service:
+    """Return the declaration of a class. Raises: WrongType."""
+    declaration = declaration_of(cls)
+    if not isinstance(declaration, Service):
+        raise WrongType(f"{cls!r:.100} is not a service; give a service's name, or a class with @zcluster.service")
+    return declaration
+
+
+def public_methods(cls: type) -> list[str]:
+    """Return the methods that a handle offers."""
+    return [name for name in method_names(cls) if name == "__call__" or not name.startswith("_")]
+
+
+def _check_class(cls: object) -> None:
+    if not isinstance(cls, type):
+        raise WrongType(f"@zcluster.service decorates a class and takes its options by keyword, but got {cls!r:.100}")
+    try:
+        inspect.signature(cls).bind()
+    except TypeError as error:
+        raise InvalidInput(
+            f"a service is constructed without arguments, and {cls.__name__}() fails ({error}); "
+            "give them defaults, or read them from the environment"
+        ) from None
+    except ValueError:  # a compiled class may have no signature
+        pass
+
+
+def _checked_range(replicas: object) -> tuple[int, int]:
+    if not isinstance(replicas, tuple | list):
+        count = checked_integer("replicas", replicas, 1)
+        return count, count
+    if len(replicas) != 2:
+        raise InvalidInput(f"replicas must be a number, or a pair such as (0, 4), not {replicas!r}")
+    fewest = checked_integer("the fewest replicas", replicas[0], 0)
+    return fewest, checked_integer("the most replicas", replicas[1], max(1, fewest))
+
+
+def _window(method: Callable[..., object]) -> int:
+    if (batching := batching_of(method)) is not None:
+        return PLAIN_WINDOW * batching.size
+    return 0 if any(map(inspect.iscoroutinefunction, (method, inspect.unwrap(method)))) else PLAIN_WINDOW
+
+
+def _usual_load(cls: type) -> int:
+    functions = [getattr(cls, name) for name in method_names(cls)]
+    if sizes := [batching.size for batching in map(batching_of, functions) if batching is not None]:
+        return max(sizes)
+    is_async = any(inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in functions)
+    return ASYNC_CALLS_PER_REPLICA if is_async else 1

@@ -1,0 +1,330 @@
+"""`Keeper`: the part of a deployed program that keeps the replicas of one service alive.
+
+    launched --its constructor returns--> ready --no longer needed--> draining --no call is left--> ended
+        '------------------- it dies: another is launched -----------------------'
+
+One thread does everything, in steps: read the replicas' probes, decide on their number, launch and drain, publish. It
+sleeps while the service has no calls. A second thread follows the callers' reports of waiting calls.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, Literal
+
+from zcluster.apps.parts import Host, Part
+from zcluster.base.types import SECOND
+from zcluster.coordination import steps
+from zcluster.errors import Closed, Error
+from zcluster.jobs.processes import NotReady
+from zcluster.services import records
+from zcluster.services.backend import Blueprint, Launcher, Question, Reading, ReplicaRef
+from zcluster.services.publishing import Publisher
+from zcluster.services.records import Counts, ServiceFigures, ServiceRecord
+from zcluster.services.scaling import Scaler
+from zcluster.tasks.shipping.payload import RemoteTraceback
+
+if TYPE_CHECKING:
+    from zcluster.services.definition import Service
+
+STEP_S: Final = 0.25
+IDLE_STEP_S: Final = 5.0
+ANSWER_S: Final = 0.02
+"""A step waits this long for its probes. A later answer counts in the next step."""
+DRAIN_S: Final = 10.0
+"""`drain` waits this long for a replica that is too busy to answer."""
+SILENT_S: Final = 60.0
+"""A replica that has not answered a probe for this long is a problem."""
+STEADY_S: Final = 10.0
+"""Failures count as a series until a replica has lasted this long."""
+PAUSE_S: Final = 0.1
+PAUSE_S_MAX: Final = 10.0
+
+LOGGER: Final = logging.getLogger("zcluster.services")
+_PROGRAM: Final = os.urandom(6).hex()
+
+
+class _Replica:
+    """A replica that has not been ended.
+
+    Attributes:
+        reading: its latest; None until the constructor has returned.
+        mean_load: between its last two readings.
+    """
+
+    def __init__(self, reference: ReplicaRef, now: float) -> None:
+        self.reference = reference
+        self.state: Literal["launched", "ready", "draining"] = "launched"
+        self.since = self.asked_at = now
+        self.question: Question = "now"
+        self.probe: Future[Reading] | None = None
+        self.reading: Reading | None = None
+        self.mean_load = 0.0
+        self.is_closed = False  # it has confirmed that it takes no new calls
+
+
+class Keeper(Part):
+    """Runs one service. Raises: NotSupported."""
+
+    def __init__(self, cls: type, service: Service, host: Host) -> None:
+        super().__init__()
+        self._service = service
+        self._host = host
+        self._id = os.urandom(6).hex()
+        blueprint = Blueprint(service.name, cls if host.program is None else None, _PROGRAM, host.set_up)
+        self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
+        self._wake = threading.Event()
+        self._publisher = Publisher(host.client.kv, self._id, self._wake.set)
+        self._scaler = Scaler(service.scaling, 0, time.monotonic())
+        self._replicas: list[_Replica] = []
+        self._endings: list[threading.Thread] = []
+        self._is_trial = True
+        self._is_draining = self._is_stopped = False
+        self._has_drained = threading.Event()
+        self._waiting = 0  # calls, as the callers report them
+        self._counts = Counts()  # of the replicas that have ended
+        self._restarts = 0
+        self._failures = 0  # in a row
+        self._failure: NotReady | None = None  # the latest
+        self._has_started = False  # the replica of that failure
+        self._launch_at = 0.0
+
+    # -- the part -----------------------------------------------------------------------------------------------------
+    def prepare(self) -> None:
+        name = self._service.name
+        previous = records.current(self._publisher.read_records(), name)
+        count = max(1, 0 if previous is None else len(previous.replicas))  # the new code gets the present load
+        self._scaler = Scaler(self._service.scaling, count, time.monotonic())
+        while not self._is_stopped:
+            self._step()
+            if self._failure is not None:
+                raise NotReady(f"the service {name} cannot start: {self._failure}", self._failure.traceback)
+            if len(self._in_state("ready")) == self._scaler.count:
+                self._publisher.check()
+                return
+            self._wake.wait(STEP_S)
+        raise Closed(f"the service {name} was stopped before it had started")
+
+    def run(self) -> None:
+        self._is_trial = False
+        self._scaler.restart_idle_time(time.monotonic())
+        self._publish(time.monotonic())  # before a launch, which may be slow, so that callers know of the service
+        threading.Thread(target=self._follow_waiting, name="zcluster-service-load", daemon=True).start()
+        while not self._is_stopped:
+            self._step()
+            if self._publisher.has_record and (self._in_state("ready") or not self._in_state("launched")):
+                self.serving.set()
+            if self._is_draining and all(replica.is_closed for replica in self._replicas):
+                self._has_drained.set()
+                if not self._replicas:
+                    return
+            self._wake.wait(STEP_S if self._is_active() else IDLE_STEP_S)
+
+    def drain(self) -> None:
+        self._is_draining = True
+        self._wake.set()
+        self._has_drained.wait(DRAIN_S)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._wake.set()
+
+    def close(self) -> None:
+        self._is_stopped = True
+        self._has_drained.set()
+        for replica in list(self._replicas):
+            self._end(replica, "its program was stopped")
+        self._publisher.close()
+        give_up_at = time.monotonic() + DRAIN_S
+        for ending in self._endings:
+            ending.join(max(0.0, give_up_at - time.monotonic()))
+        self._launcher.close()
+
+    # -- one step -----------------------------------------------------------------------------------------------------
+    def _step(self) -> None:
+        self._wake.clear()
+        self._read_probes()
+        now = time.monotonic()
+        if not self._is_trial:
+            if self._in_state("launched"):
+                self._scaler.restart_idle_time(now)
+            self._scaler.observe(self._waiting + sum(replica.mean_load for replica in self._in_state("ready")), now)
+        self._resize(0 if self._is_draining else self._scaler.count, now)
+        self._send_probes(now)
+        self._publish(now)
+
+    def _in_state(self, state: str) -> list[_Replica]:
+        return [replica for replica in self._replicas if replica.state == state]
+
+    def _is_active(self) -> bool:
+        """Return whether the next step must come soon, even if nothing wakes the thread."""
+        is_settled = len(self._replicas) == self._scaler.count == self._service.scaling.fewest
+        is_quiet = all(replica.probe is not None and replica.question == "when called" for replica in self._replicas)
+        return not (is_settled and is_quiet and self._publisher.is_current and not self._waiting)
+
+    def _send_probes(self, now: float) -> None:
+        asked = []
+        for replica in self._replicas:
+            if replica.state == "draining" and replica.question != "drain":
+                replica.probe, replica.question = None, "drain"
+            elif replica.probe is not None or (replica.reading is not None and now < replica.asked_at + STEP_S):
+                continue
+            elif replica.state == "ready":
+                replica.question = "now" if replica.mean_load or self._failures else "when called"
+            replica.asked_at, replica.probe = now, replica.reference.probe(replica.question)
+            replica.probe.add_done_callback(lambda _: self._wake.set())
+            if replica.state != "launched" and replica.question != "when called":
+                asked.append(replica.probe)
+        wait(asked, ANSWER_S)  # so that one step reads all their answers
+
+    def _read_probes(self) -> None:
+        now, limit_s = time.monotonic(), self._service.start_timeout_s
+        for replica in list(self._replicas):
+            probe = replica.probe
+            if probe is not None and probe.done():
+                replica.probe = None
+                if (error := probe.exception()) is None:
+                    self._take_reading(replica, probe.result(), now)
+                else:
+                    self._on_failure(replica, *_explain(error))
+            elif replica.state == "launched" and 0 < limit_s < now - replica.since:
+                self._on_failure(replica, f"its constructor has not returned within start_timeout={limit_s:g} s")
+            elif replica.state != "launched" and 0 < self._service.timeout_s < self._silence_s(replica, now):
+                self._on_failure(replica, f"a call has run for more than timeout={self._service.timeout_s:g} s")
+
+    def _silence_s(self, replica: _Replica, now: float) -> float:
+        """Return for how long a probe is overdue. Compiled code that holds the interpreter's lock delays it."""
+        is_due = replica.probe is not None and replica.question != "when called"
+        return now - replica.asked_at if is_due else 0.0
+
+    def _take_reading(self, replica: _Replica, reading: Reading, now: float) -> None:
+        previous, replica.reading = replica.reading, reading
+        if previous is None:
+            replica.state, replica.since = "ready", now
+        elif replica.question == "when called":
+            replica.mean_load = reading.load
+        else:
+            replica.mean_load = (reading.load_ns - previous.load_ns) / max(1, reading.at_ns - previous.at_ns)
+        if now - replica.since >= STEADY_S and now >= self._launch_at + STEADY_S and not self._in_state("launched"):
+            self._failures = 0
+        replica.is_closed = replica.question == "drain"
+        limit_s = self._service.timeout_s
+        if replica.is_closed and not reading.load:
+            self._end(replica, "it was no longer needed")
+        elif 0 < limit_s < reading.longest_ns / SECOND:
+            self._on_failure(replica, f"a call of {reading.longest}() has run for more than timeout={limit_s:g} s")
+
+    def _on_failure(self, replica: _Replica | None, reason: str, traceback: str = "") -> None:
+        """Count a replica that has died or must be ended, or that could not be launched."""
+        if replica is not None:
+            self._end(replica, reason)
+        if self._is_stopped or self._is_draining:
+            return
+        self._restarts += 1
+        self._failures += 1
+        self._failure = NotReady(reason, traceback)
+        self._has_started = replica is not None and replica.reading is not None
+        pause_s = min(PAUSE_S * 2 ** min(self._failures - 2, 20), PAUSE_S_MAX) if self._failures > 1 else 0.0
+        self._launch_at = time.monotonic() + pause_s
+        if not self._is_trial:
+            text = f"a replica of the service {self._service.name} has failed: {reason}\n{self._failure.traceback}"
+            LOGGER.error("%s", text.rstrip())
+
+    def _resize(self, count: int, now: float) -> None:
+        """Launch or drain replicas. Those that have not started go first, and then the newest."""
+        serving = [*self._in_state("ready"), *self._in_state("launched")]
+        for replica in serving[count:]:
+            if replica.state == "launched":
+                self._end(replica, "it was no longer needed")
+            else:
+                replica.state = "draining"
+        for _ in range(count - len(serving) if now >= self._launch_at else 0):
+            try:
+                self._replicas.append(_Replica(self._launcher.launch(), now))
+            except Closed:
+                raise
+            except Error as error:
+                self._on_failure(None, str(error))
+                return
+
+    def _end(self, replica: _Replica, cause: str) -> None:
+        def end() -> None:
+            with suppress(Error, OSError):  # it then ends with this program
+                replica.reference.end(cause)
+
+        self._replicas.remove(replica)
+        if replica.reading is not None:
+            self._counts += replica.reading.counts
+        self._endings = [ending for ending in self._endings if ending.is_alive()]
+        self._endings.append(threading.Thread(target=end, name="zcluster-end-replica", daemon=True))
+        self._endings[-1].start()
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+    def _publish(self, now: float) -> None:
+        service, ready = self._service, self._in_state("ready")
+        readings = [replica.reading for replica in self._replicas if replica.reading is not None]
+        problem = self._problem(now)
+        record = ServiceRecord(
+            name=service.name,
+            module=self._host.module,
+            program=_PROGRAM,
+            keeper=self._id,
+            state="trial" if self._is_trial else "draining" if self._is_draining else "serving",
+            rank=0,
+            interface=service.interface,
+            replicas=tuple(replica.reference.address for replica in ready),
+            problem="" if ready else problem,
+        )
+        figures = ServiceFigures(
+            keeper=self._id,
+            replicas_min=service.scaling.fewest,
+            replicas_max=service.scaling.most,
+            starting=len(self._in_state("launched")),
+            pids=tuple(replica.reading.pid for replica in ready if replica.reading is not None),
+            load=self._waiting + sum(reading.load for reading in readings),
+            restarts=self._restarts,
+            counts=sum((reading.counts for reading in readings), self._counts),
+            problem=problem,
+        )
+        self._publisher.publish(record, figures, now)
+
+    def _problem(self, now: float) -> str:
+        is_short = len(self._in_state("ready")) < self._scaler.count
+        if self._failures and not self._has_started and (is_short or not self._replicas):
+            return f"a replica cannot start: {self._failure}"
+        if self._failures >= 3 and self._has_started:
+            return f"its replicas keep dying; the latest: {self._failure}"
+        for replica in self._in_state("ready"):
+            if replica.reading is not None and self._silence_s(replica, now) > SILENT_S:
+                return f"its replica in process {replica.reading.pid} has not answered for over {SILENT_S:g} s"
+        return ""
+
+    def _follow_waiting(self) -> None:
+        while not self._is_stopped:
+            try:
+                steps.run(self._host.client.kv, self._read_waiting())
+            except Closed:
+                return
+            except Error:
+                time.sleep(steps.POLL_S)
+
+    def _read_waiting(self) -> steps.Steps[None]:
+        prefix = records.waiting_prefix(self._service.name)
+        revision = yield from steps.current_revision()
+        reports = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)
+        self._waiting = sum(int(count) for count in reports.values() if count.isdigit())
+        self._wake.set()
+        yield steps.Change(prefix, revision, stop=lambda: self._is_stopped, stop_check_s=IDLE_STEP_S)
+
+
+def _explain(error: BaseException) -> tuple[str, str]:
+    """Return why a replica has died, and the traceback of its constructor if that has raised."""
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, RemoteTraceback):
+        cause = cause.__cause__
+    return str(error), "" if cause is None else str(cause)

@@ -1,0 +1,281 @@
+"""A replica on a cluster: an actor's server that also forms batches, keeps a gauge, and answers its keeper's probes.
+
+The calls of a batched method stay in the server's queue until their batch is full, or the first has waited long enough.
+Other calls pass them meanwhile. Probes are answered on arrival, also while a method runs.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from zcluster.actors import server
+from zcluster.actors.connection import PROTOCOL, Hello, Message, Reply, Request
+from zcluster.actors.pickling import dump_standalone, has_bytecode, load_arguments
+from zcluster.actors.process import become_actor
+from zcluster.actors.server import Caller, IncomingCall, Server
+from zcluster.base.types import SECOND
+from zcluster.config import load_spec
+from zcluster.errors import Conflict
+from zcluster.jobs import event_loop
+from zcluster.services import gauge
+from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
+from zcluster.services.batching import BatchedMethod, Item, Result, batched_methods
+from zcluster.services.definition import public_methods
+from zcluster.services.gauge import HANDED_BACK, GaugeFile
+from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.calls import Outcome, failed_call
+from zcluster.tasks.worker import startup
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class ReplicaServer(Server):
+    """Serves one instance of a service. Raises: OSError."""
+
+    def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, name: str) -> None:
+        self._methods = frozenset(public_methods(cls))
+        self._gauge = GaugeFile(gauge.path_of(load_spec(startup.directory).socket_directory, actor_id), create=True)
+        self._words = self._gauge.words
+        self._free_slots = list(range(gauge.SLOTS, 0, -1))
+        self._unsent_slots: list[tuple[int, deque[memoryview]]] = []  # of answers that have not left the process
+        self._meter = Meter()
+        self._accepted: dict[IncomingCall, int] = {}  # the time of arrival
+        self._begun: dict[IncomingCall, tuple[int, int]] = {}  # the slot, or 0; and the time
+        self._batched: dict[str, BatchedMethod] = {}
+        self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
+        self._timer: asyncio.TimerHandle | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._foreign: dict[Caller, str] = {}  # those with another version of Python
+        self._watcher: tuple[Caller, int] | None = None  # a probe that waits for the next call
+        self._is_draining = False
+        super().__init__(cls, listeners, actor_id)
+        self._class_name = name
+
+    def close(self) -> None:
+        super().close()
+        self._batched.clear()
+
+    # -- receiving and answering, with the channel's lock -------------------------------------------------------------
+    def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
+        if type(message) is not Request:
+            super().on_message(caller, message, buffers)
+            if type(message) is Hello and message.protocol == PROTOCOL and message.python != PYTHON:
+                caller.refusal, self._foreign[caller] = "", message.python
+            return
+        if message.method == PROBE:
+            self._on_probe(caller, message)
+            return
+        if self._is_draining:
+            caller.connection.send(Reply(message.number, HANDED_BACK, b"", []))
+            return
+        call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
+        self._accepted[call] = call.arrived_at
+        self._meter.arrived(call.arrived_at)
+        self._words[0] = self._meter.load
+        if self._watcher is not None:
+            self._answer_watcher()
+        if caller.refusal:
+            self._reply(call, failed_call(Conflict(caller.refusal)))
+        elif message.method not in self._methods:
+            self._reply(call, failed_call(no_such_method(self._class_name, message.method, self._methods)))
+        elif self._foreign and caller in self._foreign and has_bytecode(message.data, buffers):
+            self._reply(call, self._wrong_python(call, "arguments"))
+        else:
+            self._enqueue(call)
+
+    def _send_reply(self, call: IncomingCall, outcome: Outcome) -> None:
+        if self._foreign and call.caller in self._foreign and has_bytecode(outcome.data, outcome.buffers):
+            outcome = self._wrong_python(call, "outcome")
+        arrived_at = self._accepted.pop(call, None)
+        if arrived_at is not None:  # before the answer, so that the caller's next call sees the new load
+            self._meter.answered(arrived_at, outcome.status == RAISED)
+            self._words[0] = self._meter.load
+        super()._send_reply(call, outcome)
+        slot, _ = self._begun.pop(call, (0, 0))
+        if unsent := call.caller.connection.unsent:
+            self._unsent_slots.append((slot, unsent))
+        elif slot:
+            self._free_slots.append(slot)
+
+    def _wrong_python(self, call: IncomingCall, what: str) -> Outcome:
+        return failed_call(
+            Conflict(
+                f"a function or class in the {what} of {self._name(call)}() cannot be imported, so it needs the same "
+                f"version of Python on both sides. The service has {PYTHON}, and this program "
+                f"{self._foreign[call.caller]}; define it in a module that both can import"
+            )
+        )
+
+    def _on_probe(self, caller: Caller, request: Request) -> None:
+        (question,), _ = load_arguments(request.data, None)
+        self._is_draining |= question == "drain"
+        if self._watcher is not None:
+            self._answer_watcher()
+        self._watcher = caller, request.number
+        if question != "when called" or self._meter.load:
+            self._answer_watcher()
+
+    def _answer_watcher(self) -> None:
+        assert self._watcher is not None
+        (caller, number), self._watcher = self._watcher, None
+        self._free_slots += [slot for slot, unsent in self._unsent_slots if slot and not unsent]
+        self._unsent_slots = [(slot, unsent) for slot, unsent in self._unsent_slots if unsent]
+        self._foreign = {other: python for other, python in self._foreign.items() if not other.has_gone or other.calls}
+        reading = self._meter.read(os.getpid())
+        running = [
+            (reading.at_ns - (self._begun[call][1] if call.sender is None else call.arrived_at), call.request.method)
+            for call in self._running
+            if call in self._begun and (call.sender is None or self._loop is None)
+        ]
+        longest_ns, longest = max(running, default=(0, ""))
+        load = reading.load + len(self._unsent_slots)
+        reading = msgspec.structs.replace(reading, load=load, longest_ns=longest_ns, longest=longest)
+        caller.connection.send(Reply(number, RETURNED, payload.dump(reading, dump_standalone)[0], []))
+
+    # -- choosing the next call ---------------------------------------------------------------------------------------
+    def _construct(self, construct: Callable[[], object]) -> None:
+        super()._construct(construct)
+        self._batched = batched_methods(self._instance, self._methods)
+
+    def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
+        while True:
+            with self.channel.lock:
+                if not self._batched or not self._queued or self._is_closed:
+                    call = super()._take(wake)
+                    if call is not None:
+                        self._mark(call)
+                    return call
+                call, wait_s = self._take_due()
+                if call is not None:
+                    return call
+                if self._loop is not None:
+                    self._wake_later(self._loop, wake, wait_s)
+                    return None
+                queued = len(self._queued)
+            self.channel.wait(lambda: len(self._queued) != queued, wait_s)  # noqa: B023
+
+    def _take_due(self) -> tuple[IncomingCall | None, float | None]:
+        """Begin the first call that can run, with its batch. Otherwise return the time until one can, if any."""
+        now, wait_s = time.monotonic_ns(), None
+        counts: Counter[str] = Counter()
+        for call in self._queued:
+            name = call.request.method
+            method = self._batched.get(name)
+            if method is None:
+                self._begin([call])
+                return call, None
+            if name in self._batches:
+                continue
+            counts[name] += 1
+            left_s = method.wait_s - (now - call.arrived_at) / SECOND
+            if counts[name] >= method.size or left_s <= 0 or self._is_draining:
+                batch = self._batches[name] = [one for one in self._queued if one.request.method == name][: method.size]
+                self._begin(batch)
+                return batch[0], None
+            wait_s = left_s if wait_s is None else min(wait_s, left_s)
+        return None, wait_s
+
+    def _begin(self, calls: list[IncomingCall]) -> None:
+        for call in calls:
+            del self._queued[call]
+            self._running.add(call)
+            self._mark(call)
+
+    def _mark(self, call: IncomingCall) -> None:
+        """Let the caller know, should this process die, that its call has begun."""
+        if call.sender is not None:  # a further step of a generator
+            call.arrived_at = time.monotonic_ns()
+        elif self._free_slots:
+            slot = self._free_slots.pop()
+            self._words[slot] = gauge.mark_of(call.caller.pid, call.request.number)
+            self._begun[call] = slot, time.monotonic_ns()
+        else:
+            self._begun[call] = 0, time.monotonic_ns()
+            self._announce(call)
+
+    def _wake_later(
+        self, loop: asyncio.AbstractEventLoop, wake: Callable[[], object] | None, wait_s: float | None
+    ) -> None:
+        self._wake = wake
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if wait_s is None else loop.call_later(wait_s, self._wake_now)
+
+    def _wake_now(self) -> None:
+        with self.channel.lock:
+            wake, self._wake = self._wake, None
+        if wake is not None:
+            wake()
+
+    # -- running batches ----------------------------------------------------------------------------------------------
+    def _run_plain(self, call: IncomingCall) -> None:
+        name = call.request.method
+        if name not in self._batched:
+            super()._run_plain(call)
+            return
+        calls, items = self._load_items(name)
+        self._finish_batch(calls, self._batched[name].run(items))
+        del self._batches[name]
+
+    async def _run_async(self, call: IncomingCall) -> None:
+        name = call.request.method
+        if name not in self._batched:
+            await super()._run_async(call)
+            return
+        calls, items = self._load_items(name)
+        self._finish_batch(calls, await self._batched[name].run_async(items))
+
+    def _on_task_done(self, call: IncomingCall, task: asyncio.Task[None]) -> None:
+        super()._on_task_done(call, task)
+        if call.request.method in self._batched:
+            for other in self._batches.pop(call.request.method):
+                if other in self._running:  # the user's code has cancelled the task
+                    self._finish(other, Outcome(ENDED, b"", None))
+            self._wake_now()
+
+    def _load_items(self, name: str) -> tuple[list[IncomingCall], list[Item]]:
+        """Return the calls of a batch with their items. Fail those whose arguments are unusable."""
+        calls, items = [], []
+        for call in self._batches[name]:
+            try:
+                items.append(self._batched[name].item(*self._load_arguments(call)))
+            except Exception as error:
+                self._finish(call, self._raised(error))
+            else:
+                calls.append(call)
+        return calls, items
+
+    def _finish_batch(self, calls: list[IncomingCall], results: list[Result]) -> None:
+        for call, (value, error) in zip(calls, results, strict=True):
+            self._finish(call, self._returned(call, value) if error is None else self._raised(error))
+
+    @contextmanager
+    def _open_runner(self) -> Iterator[asyncio.Runner]:
+        """Use the loop on which the hooks of `on_start` have opened their connections, and leave it open for them."""
+        import asyncio
+
+        loop = self._loop = event_loop.get()
+        asyncio.set_event_loop(loop)
+        try:
+            yield asyncio.Runner(loop_factory=lambda: loop)
+        finally:
+            tasks = [call.task for call in self._running if call.task is not None and call.task.cancel()]
+            if tasks:
+                loop.run_until_complete(asyncio.wait(tasks))
+
+
+def run_replica(actor_id: str, blueprint: Blueprint) -> None:
+    """The task of a replica's process. Raises: the exception of the set-up or the constructor; Interrupted."""
+    with become_actor(actor_id) as listeners:
+        cls = blueprint.load()
+        server.serve(ReplicaServer(cls, listeners, actor_id, blueprint.name), cls, cls)

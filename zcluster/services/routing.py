@@ -1,0 +1,445 @@
+"""The caller's side: each `Route` gives the calls of one process to the replicas of one service.
+
+    submit --> waiting, by method --a replica has room--> sent --> answered
+                  ^                                        |
+                  '-- handed back, lost before it began, or lost with retries left
+
+A process sends a replica only a few calls of a plain method at a time, so the rest go to whichever replica is free
+first, including one that starts later. The backend's lock guards everything here.
+
+`Routes` has two threads, which run only while they are needed. One follows the records in the store. The other ends the
+calls that have waited too long, and reports the waiting ones to the keepers. Outdated records do no harm, because a
+replica that should get no calls hands them back, or is dead.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from zcluster.coordination import steps
+from zcluster.errors import ActorDied, Busy, Closed, Error, Timeout, UnknownService
+from zcluster.services import backend as backends
+from zcluster.services import records
+from zcluster.services.backend import Gauge, ServiceBackend
+from zcluster.services.records import Interface, ServiceRecord
+from zcluster.tasks.router.policy import POLICIES, LeastLoaded, Policy
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.actors.backend import ActorFuture
+    from zcluster.client.kv.blocking import KV
+
+AVOID_S: Final = 1.0
+"""A replica that has lost a call or handed it back gets no other for this long. By then it is usually unlisted."""
+CHECK_S: Final = 0.1
+REPORT_S: Final = 0.5
+REPORT_TTL_S: Final = 2.0
+STORE_S: Final = 2.0
+UNKNOWN_S: Final = 2.0
+"""How long a call waits for a service that is not deployed at all."""
+FOLLOW_S: Final = 30.0
+"""The records are followed until no call has been made for this long."""
+
+_UNKNOWN: Final = Interface({}, 0, "least_loaded", 10_000)
+
+
+class RoutedCall(ABC):
+    """The part of a call that a route uses. A backend's subclass is also the call's future.
+
+    Attributes:
+        timeout_s: how long it may wait while the service has no replica.
+        retries_max: None means the service's.
+        target: the replica that has the call, if one has.
+    """
+
+    method: str
+    route: Route
+    timeout_s: float
+    retries_max: int | None
+    retried: int = 0
+    waiting_since: float = 0.0
+    target: Target | None = None
+
+    @abstractmethod
+    def begin(self) -> ActorFuture[Any]:
+        """Return its future, and call `route.submit` once the futures among the arguments are done. Takes the lock."""
+
+    @abstractmethod
+    def send(self, target: Target) -> None:
+        """Send the call, and later report its end with `route.release` or `route.take_back`."""
+
+    @abstractmethod
+    def refuse(self, error: BaseException) -> None:
+        """Fail the call, which no replica has, and report that with `route.release`."""
+
+
+class Target:
+    """A replica, as one process knows it. `sent` counts the unanswered calls of that process by method."""
+
+    __slots__ = ("address", "avoided_until", "gauge", "is_offered", "number", "sent", "unanswered")
+
+    def __init__(self, number: int, address: str) -> None:
+        self.number = number
+        self.address = address
+        self.gauge: Gauge | None = None  # None while it is avoided
+        self.avoided_until = 0.0
+        self.is_offered = False  # to the policy
+        self.unanswered = 0
+        self.sent: defaultdict[str, int] = defaultdict(int)
+
+
+class Route:
+    """The calls of this process to one service.
+
+    Attributes:
+        record: the one that the calls follow; None if there is none, or none has been read yet.
+        waiting_count: the calls that no replica has.
+    """
+
+    def __init__(self, routes: Routes, name: str) -> None:
+        self.routes = routes
+        self.name = name
+        self.record: ServiceRecord | None = None
+        self.interface = _UNKNOWN
+        self.waiting_count = 0
+        self._waiting: defaultdict[str, OrderedDict[RoutedCall, None]] = defaultdict(OrderedDict)
+        self._targets: list[Target] = []
+        self._policy: Policy = LeastLoaded()
+        self._is_sending = False
+        self._unserved_since: float | None = None
+        self._last_error: BaseException | None = None
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def submit(self, call: RoutedCall) -> None:
+        self.routes.is_used = True
+        if not self.routes.is_following:
+            self.routes.follow()
+        unanswered = self.waiting_count + self._load()
+        if unanswered >= self.interface.max_calls:
+            call.refuse(
+                Busy(
+                    f"the service {self.name} has {unanswered:,} unanswered calls, and its limit is max_calls="
+                    f"{self.interface.max_calls}. This call was not made; try again later, or add replicas"
+                )
+            )
+        elif self.waiting_count or (target := self._choose(call.method)) is None:
+            self._hold(call, is_first=False)
+        else:
+            self._send(call, target)
+
+    def release(self, call: RoutedCall) -> None:
+        """Note that a call has ended, wherever it was."""
+        if call.target is None:
+            if call in self._waiting.get(call.method, ()):
+                del self._waiting[call.method][call]
+                self.waiting_count -= 1
+            return
+        self._detach(call)
+        if self.waiting_count:
+            self._send_waiting()
+
+    def take_back(self, call: RoutedCall, has_begun: bool, error: BaseException | None = None) -> bool:
+        """Note that a replica has lost a call or handed it back. Return whether the call may be sent again."""
+        assert call.target is not None
+        self._avoid(call.target, error)
+        self._detach(call)
+        self.routes.watch_waiting()
+        if has_begun and call.retried >= (self.interface.retries if call.retries_max is None else call.retries_max):
+            return False
+        call.retried += has_begun
+        return True
+
+    def send_again(self, call: RoutedCall) -> None:
+        self._hold(call, is_first=True)
+
+    def death(self, call: RoutedCall, cause: object) -> ActorDied:
+        """Return the error for a call that was running in a replica that died."""
+        advice = f"It was sent {call.retried + 1} times" if call.retried else "To have such calls repeated, set retries"
+        return ActorDied(
+            f"a replica of the service {self.name} ended during this call of {call.method}(), which may have had an "
+            f"effect: {cause}. {advice}"
+        )
+
+    def _hold(self, call: RoutedCall, is_first: bool) -> None:
+        waiting = self._waiting[call.method]
+        waiting[call], call.waiting_since = None, time.monotonic()
+        if is_first:
+            waiting.move_to_end(call, last=False)
+        self.waiting_count += 1
+        self._send_waiting()
+        if self.waiting_count:
+            self.routes.watch_waiting()
+
+    def _send_waiting(self) -> None:
+        if self._is_sending:  # a call was lost while it was being sent
+            return
+        self._is_sending = True
+        try:
+            for method, waiting in list(self._waiting.items()):
+                while waiting and (target := self._choose(method)) is not None:
+                    self.waiting_count -= 1
+                    self._send(waiting.popitem(last=False)[0], target)
+        finally:
+            self._is_sending = False
+
+    def _send(self, call: RoutedCall, target: Target) -> None:
+        call.target = target
+        target.unanswered += 1
+        target.sent[call.method] += 1
+        call.send(target)
+
+    def _detach(self, call: RoutedCall) -> None:
+        target, call.target = call.target, None
+        assert target is not None
+        target.unanswered -= 1
+        target.sent[call.method] -= 1
+
+    # -- replicas -----------------------------------------------------------------------------------------------------
+    def _load(self) -> int:
+        load = 0
+        for target in self._targets:  # faster than `sum` and `max`, and each call comes here
+            if target.gauge is not None:
+                shared = target.gauge.load()
+                load += shared if shared > target.unanswered else target.unanswered
+        return load
+
+    def _choose(self, method: str) -> Target | None:
+        """Return the replica for a call, or None if none has room."""
+        targets, window = self._targets, self.interface.windows.get(method, 0)
+        if len(targets) == 1:
+            target = targets[0]
+            return None if target.gauge is None or 0 < window <= target.sent[method] else target
+        policy = self._policy
+        for target in targets:
+            if target.gauge is None or 0 < window <= target.sent[method]:
+                if target.is_offered:
+                    policy.remove(target.number)
+                target.is_offered = False
+            else:
+                load = max(target.gauge.load(), target.unanswered)
+                (policy.update if target.is_offered else policy.add)(target.number, load)
+                target.is_offered = True
+        number = policy.pick()
+        if number is None:
+            return None
+        policy.update(number, -1)  # its load has changed, so equally loaded replicas take turns
+        return targets[number]
+
+    def _avoid(self, target: Target, error: BaseException | None) -> None:
+        target.gauge, target.avoided_until = None, time.monotonic() + AVOID_S
+        self._last_error = error
+
+    def _open(self, target: Target) -> None:
+        try:
+            target.gauge = self.routes.transport.open_gauge(target.address)
+        except OSError as error:
+            self._avoid(target, None if isinstance(error, FileNotFoundError) else error)
+
+    def update(self, record: ServiceRecord | None) -> None:
+        """Follow another record. Without one, the keeper may only have lost its lease, so the replicas are kept."""
+        previous, self.record = self.record, record
+        if record is None or record == previous:
+            return
+        self.interface = record.interface
+        known, generator = {target.address: target for target in self._targets}, random.Random()
+        addresses = record.replicas if record.state == "serving" or record.program == backends.program else ()
+        self._policy = POLICIES.get(record.interface.balance, LeastLoaded)(generator)
+        self._targets = []
+        for number, address in enumerate(generator.sample(addresses, len(addresses))):  # processes begin at random
+            target = known.get(address) or Target(number, address)
+            target.number, target.is_offered = number, False
+            self._targets.append(target)
+            if address not in known:
+                self._open(target)
+        self._send_waiting()
+
+    def has_replica(self) -> bool:
+        return any(target.gauge is not None for target in self._targets)
+
+    def is_avoiding(self) -> bool:
+        return self.record is not None and any(target.gauge is None for target in self._targets)
+
+    def check(self, now: float) -> None:
+        """Try avoided replicas again, and fail the calls that have had no replica for too long."""
+        is_served = self.has_replica()
+        for target in self._targets:
+            if target.gauge is None and now >= target.avoided_until:
+                self._open(target)
+        if is_served or not self.waiting_count:
+            self._unserved_since = None
+        elif self._unserved_since is None:
+            self._unserved_since = now
+        else:
+            self._expire(now, self._unserved_since)
+        self._send_waiting()
+
+    def _expire(self, now: float, unserved_since: float) -> None:
+        routes = self.routes
+        is_unknown = self.record is None and routes.is_current and not routes.backend.is_deployed(self.name)
+        for call in [call for waiting in self._waiting.values() for call in waiting]:
+            waited_s = now - max(call.waiting_since, unserved_since) + CHECK_S
+            if waited_s >= (min(UNKNOWN_S, call.timeout_s) if is_unknown else call.timeout_s):
+                call.refuse(self._unknown() if is_unknown else self._timeout(call))
+
+    def _unknown(self) -> UnknownService:
+        names = ", ".join(sorted({record.name for record in self.routes.records}))
+        return UnknownService(
+            f"no service is named {self.name!r}{f' (there are: {names:.500})' if names else ''}; "
+            "deploy the module that has it: zcluster deploy MODULE"
+        )
+
+    def _timeout(self, call: RoutedCall) -> Timeout:
+        record = self.record
+        if self.routes.store_error is not None:
+            reason = f"the list of its replicas cannot be read: {self.routes.store_error}"
+        elif record is None or record.state == "draining":
+            reason = "its deployed program is not running; see zcluster status"
+        elif record.state == "trial":
+            reason = "its deploy has not finished"
+        elif record.problem or (record.replicas and self._last_error is not None):
+            reason = record.problem or str(self._last_error)
+        else:
+            reason = "one is still starting. To wait longer, use client.service(name, timeout=...)"
+        return Timeout(
+            f"{self.name}.{call.method}() has had no replica for {call.timeout_s:g} s, and was given up: {reason}"
+        )
+
+
+class Routes:
+    """The routes of this process to the services of one backend.
+
+    Attributes:
+        is_used: a call was made since the follower last looked.
+        is_current: the latest attempt to read the records has succeeded; otherwise `store_error` may say why not.
+    """
+
+    def __init__(self, backend: ServiceBackend) -> None:
+        self.backend = backend
+        self.forks = liveness.forks
+        self.transport = backend.transport()
+        self.lock = self.transport.lock
+        self.records: list[ServiceRecord] = []
+        self.is_used = self.is_following = self.is_current = False
+        self.store_error: Error | None = None
+        self._routes: dict[str, Route] = {}
+        self._kv: KV | None = None
+        self._used_at = 0.0
+        self._is_watching = False
+        self._check_now = threading.Event()
+        self._id = os.urandom(6).hex()
+
+    def route(self, name: str) -> Route:
+        with self.lock:
+            if name not in self._routes:
+                self._routes[name] = Route(self, name)
+                self._routes[name].update(records.current(self.records, name, backends.program))
+            return self._routes[name]
+
+    # -- following the records ----------------------------------------------------------------------------------------
+    def follow(self) -> None:
+        _start_thread(self._follow, "zcluster-services")
+        self.is_following = True
+
+    def _follow(self) -> None:
+        while True:
+            try:
+                with closing(self.backend.open_store()) as self._kv:
+                    steps.run(self._kv, self._read_and_wait())
+            except Closed:  # the program is exiting
+                return
+            except Error as error:
+                self.is_current, self.store_error = False, error
+                time.sleep(steps.POLL_S)
+            with self.lock:
+                self._kv = None
+                if self._is_unused():
+                    self.is_following = self.is_current = False
+                    return
+
+    def _read_and_wait(self) -> steps.Steps[None]:
+        while not self._is_unused():
+            revision = yield lambda kv, _: kv.revision(timeout=STORE_S)
+            stored = yield lambda kv, _: kv.list(records.REPLICAS, timeout=STORE_S)
+            with self.lock:
+                self.records = list(records.decode_all(stored.values(), ServiceRecord))
+                self.is_current, self.store_error = True, None
+                for name, route in self._routes.items():
+                    route.update(records.current(self.records, name, backends.program))
+            self._check_now.set()
+            yield self._next_change(revision)
+
+    def _next_change(self, revision: int) -> steps.Change:
+        """A watch outlasts outages in silence, so the records are also read each second while calls lack a replica."""
+        began = time.monotonic()
+
+        def should_stop() -> bool:
+            with self.lock:
+                is_starved = any(route.waiting_count and not route.has_replica() for route in self._routes.values())
+            return self._is_unused() or (is_starved and time.monotonic() - began > CHECK_S)
+
+        return steps.Change(records.REPLICAS, revision, stop=should_stop)
+
+    def _is_unused(self) -> bool:
+        if self.is_used or self._is_watching:
+            self.is_used, self._used_at = False, time.monotonic()
+        return time.monotonic() - self._used_at > FOLLOW_S
+
+    # -- the calls that wait ------------------------------------------------------------------------------------------
+    def watch_waiting(self) -> None:
+        if not self.is_following:
+            self.follow()
+        if not self._is_watching:
+            _start_thread(self._watch_waiting, "zcluster-waiting-calls")
+            self._is_watching = True
+
+    def _watch_waiting(self) -> None:
+        reported_at: dict[str, float] = {}
+        is_first = True
+        while True:
+            self._check_now.clear()
+            now = time.monotonic()
+            with self.lock:
+                routes = [route for route in self._routes.values() if route.waiting_count or route.is_avoiding()]
+                for route in self._routes.values():
+                    route.check(now)
+                if not routes and not is_first:
+                    self._is_watching = False
+                    return
+                backlog = {
+                    route.name: route.waiting_count
+                    for route in routes
+                    if route.waiting_count and route.record is not None and not (is_first and route.has_replica())
+                }
+            for name, count in backlog.items():
+                if self.is_current and now >= reported_at.get(name, 0.0) + REPORT_S and self._report(name, count):
+                    reported_at[name] = now
+            is_first = False
+            self._check_now.wait(CHECK_S)
+
+    def _report(self, name: str, count: int) -> bool:
+        with suppress(Error):  # the next check tries again
+            if (kv := self._kv) is not None:
+                kv.put(records.waiting_prefix(name) + self._id, b"%d" % count, ttl=REPORT_TTL_S, timeout=REPORT_S)
+                return True
+        return False
+
+
+def _start_thread(target: Callable[[], None], name: str) -> None:
+    threading.Thread(target=target, name=name, daemon=True).start()
+
+
+_routes: Final[dict[tuple[int, ServiceBackend], Routes]] = {}
+
+
+def process_routes(backend: ServiceBackend) -> Routes:
+    """Return the routes of this process. A forked child has its own."""
+    key = liveness.forks, backend
+    return _routes.get(key) or _routes.setdefault(key, Routes(backend))
