@@ -20,7 +20,7 @@ from tests.adapters.relay import Relay
 if reason := missing("etcd"):
     pytest.skip(reason, allow_module_level=True)
 
-from zcluster.adapters.etcd import calls, leases, progress, threads
+from zcluster.adapters.etcd import calls, connection, leases, progress
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.address import CHANNEL_OPTIONS
 
@@ -55,7 +55,8 @@ def test_watch_leaves_a_node_that_hangs(
     node: EtcdNodes, client: zcluster.Client, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With gRPC's default ping timeout this would take a minute."""
-    monkeypatch.setattr(threads, "CHANNEL_OPTIONS", (dict(CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000}).items())
+    options = dict(CHANNEL_OPTIONS) | {"grpc.keepalive_time_ms": 1000}
+    monkeypatch.setattr(connection, "CHANNEL_OPTIONS", options.items())
     prefix, address = fresh(), f"etcd://{relay.address},127.0.0.1:{node.ports[0]}"
     with zcluster.connect(address) as watcher, watcher.kv.watch(prefix) as changes:
         client.kv.put(prefix + "a", b"")
@@ -259,3 +260,22 @@ def test_listing_shows_one_moment(node: EtcdNodes, client: zcluster.Client, comp
 
     put_all(b"old")
     assert client.kv.backend._connection.run(disturbed(), 60) == dict.fromkeys(keys, b"new" if compacts else b"old")
+
+
+# -- the choice of a node ---------------------------------------------------------------------------------------------
+def test_async_write_avoids_a_node_that_hangs_behind_an_open_connection(node: EtcdNodes, relay: Relay) -> None:
+    """Sent there, the write would end as Unknown."""
+    key = fresh()
+
+    async def main() -> None:
+        await writer.aio.kv.get(key, timeout=60)
+        nodes = writer.aio.kv.backend._connected()
+        nodes.leave(nodes.current)
+        nodes.current = 0  # as after a failure of each node in turn
+        relay.passing.clear()
+        await writer.aio.kv.put(key, b"1", timeout=30)
+
+    with zcluster.connect(f"etcd://{relay.address},127.0.0.1:{node.ports[0]}") as writer:
+        asyncio.run(main())
+    with zcluster.connect(node.address) as reader:
+        assert reader.kv.get(key) == b"1"

@@ -1,7 +1,8 @@
 """The etcd adapter: backends that let `KV` and `AsyncKV` store their keys in an etcd cluster. In reading order:
 
-threads, loops      the blocking and the async backend, and their gRPC connections
-store               what both backends share
+connection          the choice of a node, retries and the login, as steps for threads and event loops alike
+threads, loops      the blocking and the async backend, which carry out those steps with gRPC
+store               the settings and translations that both backends share
 calls               the store's operations, translated into etcd's requests
 attempts            which failed requests may be retried (pure)
 updates             combined increments and appends

@@ -1,4 +1,4 @@
-"""Leases on etcd: their clock and their renewal schedule. `threads` and `loops` send the renewals.
+"""Leases on etcd: their clock and their renewal.
 
 etcd runs on other machines, which go on while this one is suspended. So a lease counts with CLOCK_BOOTTIME, which
 includes that time; `time.monotonic` does not. Each lease is renewed on its own schedule, and no renewal waits for
@@ -11,14 +11,22 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from weakref import WeakSet
 
+import grpc
+
 from zcluster import platform
+from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.calls import is_key_lease
+from zcluster.adapters.etcd.connection import CHANNEL_CLOSED, REACH_S, Connection
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
+from zcluster.coordination.steps import Sleep, Steps
+from zcluster.errors import Error
 from zcluster.transport import liveness
 
 RETRY_NS: Final = 250 * MS
@@ -142,3 +150,66 @@ class Renewals:
                     renew(lease)
             wake_at = min(wake_at, lease.due_at, lease.deadline)
         return max(0, wake_at - boot_ns()) / 1e9
+
+
+class LeaseKeeper:
+    """Renews the leases of one connection, in a thread or a task that runs while there are any.
+
+    Attributes:
+        changed: ends the wait for the next turn.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self.changed = connection.new_event()
+        self._connection = connection
+        self._renewals = Renewals()
+        self._lock = threading.Lock()
+        self._runs = False
+
+    def keep(self, lease: RemoteLease) -> None:
+        with self._lock:
+            self._renewals.add(lease)
+            self.changed.set()
+            if not self._runs:
+                self._runs = True
+                self._connection.spawn(self._run(), "zcluster-etcd-leases", on_cancel=self._cancelled)
+
+    def _cancelled(self) -> None:
+        self._runs = False
+
+    def _run(self) -> Steps[None]:
+        while True:
+            self.changed.clear()  # before the turn: a lease that is granted during it ends the wait at once
+            with suppress(Error):  # the renewals that are due then fail, and are retried
+                yield from self._connection.log_in(time.monotonic() + REACH_S)
+            pause = self._renewals.turn(self._renew)
+            with self._lock:
+                if not self._renewals or self._connection.closed:
+                    self._runs = False
+                    return
+            yield Sleep(pause, self.changed)
+
+    def _renew(self, lease: RemoteLease) -> None:
+        connection = self._connection
+        if lease.silent_node is not None:
+            connection.leave(lease.silent_node)
+        node, metadata, asked_at = connection.current, connection.metadata, boot_ns()
+        if metadata is None:
+            lease.renewal_failed()
+            return
+        with suppress(*CHANNEL_CLOSED):
+            message = m.LeaseKeepAliveRequest(ID=lease.id)
+            call = connection.start_call(connection.stub(node, m.KEEP_ALIVE), message, lease.seconds_left(), metadata)
+            lease.silent_node = node
+            call.add_done_callback(partial(self._answered, lease, node, asked_at))
+
+    def _answered(self, lease: RemoteLease, node: int, asked_at: Nanoseconds, call: Any) -> None:
+        if call.cancelled():  # the client is closed
+            return
+        error = call.exception()
+        if error is None:
+            self._renewals.answered(lease, node, asked_at, call.result().TTL)
+        elif isinstance(error, grpc.RpcError):
+            self._connection.call_failed(node, error)
+            lease.renewal_failed()
+            self.changed.set()

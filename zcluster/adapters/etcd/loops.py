@@ -1,172 +1,72 @@
-"""The async etcd backend. It mirrors `threads`, and each event loop has its own connection."""
+"""The async etcd backend. Each event loop has its own connection, whose tasks renew leases and read watches."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 
-import grpc
 import grpc.aio
 
 from zcluster.adapters.etcd import calls
-from zcluster.adapters.etcd import messages as m
-from zcluster.adapters.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.adapters.etcd.attempts import (
-    CLOSED,
-    LOCAL,
-    NO_LOGIN,
-    READ,
-    UNREACHABLE,
-    Attempts,
-    StaleToken,
-    backoff,
-    refusal,
-)
-from zcluster.adapters.etcd.leases import AsyncEtcdLease, RemoteLease, Renewals, boot_ns
-from zcluster.adapters.etcd.store import CHANCE, QUEUED_WAITERS_MAX, SETTINGS, UPDATES, check_fork, read_steps
-from zcluster.adapters.etcd.threads import LEADER, LOGIN_S, REACH_S
-from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
-from zcluster.adapters.etcd.watches import Feed, LazyFeed, LoopFeed
+from zcluster.adapters.etcd.address import EtcdAddress
+from zcluster.adapters.etcd.attempts import CLOSED
+from zcluster.adapters.etcd.connection import Connection, Metadata
+from zcluster.adapters.etcd.leases import AsyncEtcdLease, LeaseKeeper, RemoteLease
+from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, ask_interval
+from zcluster.adapters.etcd.store import QUEUED_WAITERS_MAX, SETTINGS, read_steps
+from zcluster.adapters.etcd.updates import Target
+from zcluster.adapters.etcd.watches import LazyFeed
 from zcluster.base import wire
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.lease import AsyncLease, HeldLease
-from zcluster.client.requests import AtReplica, Consistency, Op, Ops, timeout_ns
-from zcluster.errors import Closed, Error, Timeout, Unknown
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops
+from zcluster.coordination.steps import Steps, run_async
+from zcluster.errors import Closed
 
 T = TypeVar("T")
 
 
-class LoopConnection:
-    """See `threads.Connection`; for the tasks of one event loop."""
+class LoopConnection(Connection):
+    """The connection of one event loop."""
+
+    grpc_api = grpc.aio
 
     def __init__(self, address: EtcdAddress) -> None:
-        check_fork()
-        self.address = address
-        self.closed = False
+        super().__init__(address)
         self.loop = asyncio.get_running_loop()
-        credentials = address.credentials()
-        self._channels = [
-            grpc.aio.insecure_channel(target, CHANNEL_OPTIONS)
-            if credentials is None
-            else grpc.aio.secure_channel(target, credentials, CHANNEL_OPTIONS)
-            for target in address.targets
-        ]
-        self._stubs: dict[tuple[int, str], Any] = {}
-        self._reached = [False] * len(self._channels)
-        self._current = 0
-        self.feeds: set[Feed] = set()
-        self._updates = UpdateQueues()
-        self._metadata: tuple[tuple[str, str], ...] | None = None if address.name else (LEADER,)
-        self._logging_in = asyncio.Lock()
+        self.keeper = LeaseKeeper(self)
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._renewals = Renewals()
-        self._keeper: asyncio.Task[None] | None = None
-        self._leases_changed = asyncio.Event()
 
-    async def run(self, steps: calls.Calls[T], timeout: float) -> T:
-        give_up = time.monotonic() + timeout_ns(timeout) / 1e9
-        try:
-            request = next(steps)
-            while True:
-                try:
-                    if isinstance(request, calls.Backoff):
-                        await asyncio.sleep(backoff(request.conflicts, CHANCE.random(), give_up - time.monotonic()))
-                        answer = None
-                    else:
-                        answer = await self._ask(request, give_up)
-                except Error as error:
-                    request = steps.throw(error)
-                else:
-                    request = steps.send(answer)
-        except StopIteration as done:
-            result: T = done.value
-            return result
+    def run(self, requests: calls.Calls[T], timeout: float) -> Coroutine[Any, Any, T]:
+        return run_async(None, self.exchange(requests, timeout))
 
-    async def _ask(self, request: calls.Request, give_up: float) -> Any:
-        attempts = Attempts(request.kind, give_up, self.address.shown)
-        is_login = request.method is m.AUTHENTICATE
-        while True:
-            index, code, detail = self._current, "UNAVAILABLE", UNREACHABLE
-            try:
-                metadata = (LEADER,) if is_login else self._metadata or await self._log_in(give_up)
-                if request.kind == LOCAL:
-                    metadata = metadata[1:]
-                span = attempts.span(time.monotonic())
-                if self._reached[index] or await self._reach(index, span):
-                    return await self.stub(index, request.method)(request.message, timeout=span, metadata=metadata)
-            except grpc.aio.AioRpcError as error:
-                code, detail = error.code().name, error.details() or ""
-            except grpc.aio.UsageError:
-                if self.closed:
-                    raise Closed(CLOSED) from None
-                raise
-            try:
-                pause = attempts.failed(code, detail, time.monotonic())
-            except StaleToken:
-                self._metadata = None
-            else:
-                self.leave(index)
-                await asyncio.sleep(pause)
+    def new_event(self) -> asyncio.Event:
+        return asyncio.Event()
 
-    async def _log_in(self, give_up: float) -> tuple[tuple[str, str], ...]:
-        try:
-            async with asyncio.timeout(give_up - time.monotonic()):
-                await self._logging_in.acquire()
-        except TimeoutError:
-            raise Timeout(NO_LOGIN) from None
-        try:
-            if (metadata := self._metadata) is None:
-                message = m.AuthenticateRequest(name=self.address.name, password=self.address.password)
-                answer = await self._ask(calls.Request(m.AUTHENTICATE, message, READ), give_up)
-                metadata = self._metadata = (LEADER, ("token", answer.token))
-            return metadata
-        finally:
-            self._logging_in.release()
+    def spawn(self, steps: Steps[None], name: str, on_cancel: Callable[[], object] | None = None) -> None:
+        task = self.start_task(run_async(None, steps))
+        task.set_name(name)
+        if on_cancel is not None:
+            task.add_done_callback(lambda ended: ended.cancelled() and on_cancel())
 
-    def stub(self, index: int, method: m.Method) -> Any:
-        stub = self._stubs.get((index, method.path))
-        if stub is None:
-            make = self._channels[index].stream_stream if method is m.WATCH else self._channels[index].unary_unary
-            stub = self._stubs[index, method.path] = make(method.path, method.serialize, method.parse)
-        return stub
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(callback)
 
-    async def _reach(self, index: int, seconds: float) -> bool:
-        if self.closed:
-            raise Closed(CLOSED)
-        channel = self._channels[index]
+    def start_call(self, stub: Any, message: Any, seconds: float, metadata: Metadata) -> Any:
+        async def call() -> Any:
+            return await stub(message, timeout=seconds, metadata=metadata)
 
-        async def decided() -> bool:
-            while (state := channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-                if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                    return False
-                await channel.wait_for_state_change(state)
-            return True
+        return self.start_task(call())
 
-        try:
-            self._reached[index] = await asyncio.wait_for(decided(), min(seconds, REACH_S))
-        except TimeoutError:
-            return False
-        return self._reached[index]
+    def start_watch(self, stub: Any, first: Any, metadata: Metadata) -> LoopStream:
+        return LoopStream(self, stub(metadata=metadata), first)
 
-    def leave(self, index: int) -> None:
-        self._reached[index] = False
-        if self._current == index:
-            self._current = (index + 1) % len(self._channels)
-
-    async def open_watch(self) -> tuple[int, Any]:
-        """Open a stream to the present node. Returns: the node, and gRPC's call. Raises: Closed, Timeout."""
-        if self.closed:
-            raise Closed(CLOSED)
-        index = self._current
-        metadata = self._metadata or await self._log_in(time.monotonic() + LOGIN_S)
-        if not (self._reached[index] or await self._reach(index, REACH_S)):
-            self.leave(index)
-            raise Timeout(f"etcd at {self.address.shown} was not reached")
-        return index, self.stub(index, m.WATCH)(metadata=metadata)
+    def start_writer(self, target: Target) -> None:
+        """A task writes, so that a cancelled caller disturbs no other."""
+        self.spawn(self.write_batches(target), "zcluster-etcd-updates")
 
     def detached(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Run `work` in a task, and fail with Closed if the connection closes first. Watches start this way."""
@@ -181,80 +81,15 @@ class LoopConnection:
             else:
                 outcome.set_exception(error)
 
-        self.spawn(work).add_done_callback(settle)
+        self.start_task(work).add_done_callback(settle)
         return outcome
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that ends with this connection at the latest."""
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
-
-    async def update(self, update: Update) -> Any:
-        """Increment or append; see `updates`. A task writes, so that a cancelled caller disturbs no other."""
-        if self._updates.add(update):
-            self.spawn(self._write_batches(update.target))
-        done = asyncio.wrap_future(update.future)
-        try:
-            await asyncio.wait([done], timeout=update.seconds)
-        finally:
-            is_withdrawn = update.future.cancel()
-        if not is_withdrawn and not update.future.done():
-            await asyncio.wait([done], timeout=GRACE_S)
-        return update.result()
-
-    async def _write_batches(self, target: Target) -> None:
-        try:
-            while batch := self._updates.take(target):
-                outcome: list[Any] | Exception = Unknown(INTERRUPTED)
-                try:
-                    outcome = await self.run(batch.steps(), batch.seconds_left())
-                except Exception as error:
-                    outcome = error
-                finally:
-                    batch.settle(outcome)
-        except asyncio.CancelledError:
-            while batch := self._updates.take(target):
-                batch.settle(Closed(CLOSED))
-            raise
-
-    def log_in_again(self) -> None:
-        if self._metadata != (LEADER,):  # else there is no user
-            self._metadata = None
-
-    # -- leases -------------------------------------------------------------------------------------------------------
-    def keep(self, lease: RemoteLease) -> None:
-        """See `threads.LeaseKeeper`; a task of the loop does it."""
-        self._renewals.add(lease)
-        self._leases_changed.set()
-        if self._keeper is None or self._keeper.done():
-            self._keeper = self.spawn(self._keep_alive())
-
-    async def _keep_alive(self) -> None:
-        while self._renewals and not self.closed:
-            self._leases_changed.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._renewals.turn(lambda lease: self.spawn(self._renew(lease)))):
-                    await self._leases_changed.wait()
-
-    async def _renew(self, lease: RemoteLease) -> None:
-        if lease.silent_node is not None:
-            self.leave(lease.silent_node)
-        node, asked_at, message = self._current, boot_ns(), m.LeaseKeepAliveRequest(ID=lease.id)
-        lease.silent_node = node
-        try:
-            metadata = self._metadata or await self._log_in(time.monotonic() + lease.seconds_left())
-            answer = await self.stub(node, m.KEEP_ALIVE)(message, timeout=lease.seconds_left(), metadata=metadata)
-        except (Error, grpc.aio.AioRpcError, grpc.aio.UsageError) as error:
-            if isinstance(refusal(str(error)), StaleToken):
-                self.log_in_again()
-            else:
-                self.leave(node)
-            lease.renewal_failed()
-            self._leases_changed.set()
-        else:
-            self._renewals.answered(lease, node, asked_at, answer.TTL)
 
     async def close(self) -> None:
         self.closed = True
@@ -268,6 +103,29 @@ class LoopConnection:
         self.closed = True
         if self.loop.is_running():
             asyncio.run_coroutine_threadsafe(self.close(), self.loop)
+
+
+class LoopStream:
+    """The async `WatchStream`."""
+
+    def __init__(self, connection: LoopConnection, call: Any, first: Any) -> None:
+        self._call = call
+        self._sender = connection.start_task(self._send_requests(connection, first))
+
+    async def _send_requests(self, connection: Connection, first: Any) -> None:
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reading side handles a broken stream
+            await self._call.write(first)
+            while True:
+                await asyncio.sleep(ask_interval(len(connection.feeds)))
+                await self._call.write(PROGRESS_REQUEST)
+
+    async def read(self) -> Any:
+        answer = await self._call.read()
+        return None if answer is grpc.aio.EOF else answer
+
+    def cancel(self) -> None:
+        self._sender.cancel()
+        self._call.cancel()
 
 
 class AsyncEtcdBackend(AsyncBackend):
@@ -294,9 +152,7 @@ class AsyncEtcdBackend(AsyncBackend):
         return connection
 
     async def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
-        if op[0] in UPDATES:
-            return await self._connected().update(Update(op, timeout))
-        return await self._connected().run(calls.execute(op), timeout)
+        return await run_async(None, self._connected().write(op, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
         connection = self._connected()
@@ -313,10 +169,10 @@ class AsyncEtcdBackend(AsyncBackend):
         assert isinstance(lease, RemoteLease)
         connection = self._connected()
         lease.call_soon = connection.loop.call_soon
-        connection.keep(lease)
+        connection.keeper.keep(lease)
 
     def new_feed(self) -> LazyFeed:
-        return LazyFeed(partial(LoopFeed, connection=self._connected()))
+        return LazyFeed(self._connected())
 
     def close(self) -> None:
         self._closed = True

@@ -80,6 +80,14 @@ class UpdateQueues:
             self._waiting.setdefault(update.target, []).append(update)
             return needs_writer
 
+    def release(self, target: Target) -> bool:
+        """End the writer's turn if no update is waiting, and return whether it has ended."""
+        with self._lock:
+            is_idle = not self._waiting[target]
+            if is_idle:
+                del self._waiting[target]
+            return is_idle
+
     def take(self, target: Target) -> Batch | None:
         with self._lock:
             updates = [update for update in self._waiting.pop(target) if update.future.set_running_or_notify_cancel()]
