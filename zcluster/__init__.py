@@ -13,6 +13,9 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
+    from collections.abc import Callable
+    from typing import Any
+
     from zcluster import apps, objects
     from zcluster.actors.backend import ActorFuture
     from zcluster.actors.handle import ActorHandle
@@ -163,12 +166,14 @@ _MODULES = {
     "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.machines.kv.operations",
     "batched": "zcluster.services.batching",
+    "apps": "zcluster.apps",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "consumer": "zcluster.apps.consumers",
     "current_job": "zcluster.jobs.direct",
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",
+    "objects": "zcluster.objects",
     "progress": "zcluster.tasks.client.progress",
     "rows": "zcluster.mapreduce.rows",
     "service": "zcluster.services.definition",
@@ -176,18 +181,36 @@ _MODULES = {
 }
 """The module of each public name. All other public names are in `zcluster.errors`."""
 
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
 
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module 'zcluster' has no attribute {name!r}")
-        import importlib
+def _import_on_use(
+    owner: str, modules: dict[str, str], check: Callable[[], None] | None = None
+) -> Callable[[str], Any]:
+    """Return a `__getattr__` for the module `owner`, which imports each of its lazy names on first use.
 
-        if name in ("apps", "objects"):
-            return importlib.import_module(f"zcluster.{name}")
-        value = getattr(importlib.import_module(_MODULES.get(name, "zcluster.errors")), name)
-        globals()[name] = value
+    This function is here because `import zcluster` loads no other module, and all others load this one.
+
+    Args:
+        modules: the module that defines each name, or that is the name itself. It may be relative to `owner`.
+        check: called before an import, to explain a missing dependency.
+    """
+
+    def import_name(name: str) -> Any:
+        if name not in modules:
+            raise AttributeError(f"module {owner!r} has no attribute {name!r}")
+        from importlib import import_module
+
+        if check is not None:
+            check()
+        module = import_module(modules[name], owner)
+        value = module if module.__name__ == f"{owner}.{name}" else getattr(module, name)
+        setattr(import_module(owner), name, value)
         return value
+
+    return import_name
+
+
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, "zcluster.errors") | _MODULES)
 
 
 def __dir__() -> list[str]:

@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
+from zcluster import _import_on_use
+
 if TYPE_CHECKING:
     from zcluster.base.problems import ClusterStatus
     from zcluster.task_errors import InitializerFailed as InitializerFailed  # noqa: PLC0414
@@ -284,11 +286,5 @@ class FormatTooNew(StorageError):
     exit_code = 6
 
 
-def __getattr__(name: str) -> Any:
-    """Import the task errors on first use."""
-    if name not in TASK_ERRORS:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from zcluster import task_errors
-
-    found = globals()[name] = getattr(task_errors, name)
-    return found
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(TASK_ERRORS, "zcluster.task_errors"))

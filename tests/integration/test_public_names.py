@@ -17,9 +17,8 @@ def names_for_checkers() -> dict[str, str]:
     """Name -> module, of the imports that only type checkers see."""
     tree = ast.parse(Path(zcluster.__file__).read_text(encoding="utf-8"))
     (block,) = [node for node in tree.body if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"]
-    return {
-        alias.name: str(node.module) for node in block.body if isinstance(node, ast.ImportFrom) for alias in node.names
-    }
+    imports = [node for node in block.body if isinstance(node, ast.ImportFrom) and "zcluster" in str(node.module)]
+    return {alias.name: str(node.module) for node in imports for alias in node.names}
 
 
 def test_type_checkers_know_every_public_name() -> None:

@@ -10,16 +10,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from zcluster import _import_on_use
+
 if TYPE_CHECKING:
     from zcluster.apps.application import Application, run
 
 __all__ = ["Application", "run"]
 
 if not TYPE_CHECKING:  # a module that only declares a service or a consumer does not need the job runner
-
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module 'zcluster.apps' has no attribute {name!r}")
-        from zcluster.apps import application
-
-        return getattr(application, name)
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, ".application"))

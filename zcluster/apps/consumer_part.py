@@ -14,10 +14,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.apps import consuming
-from zcluster.apps.consumers import Consumer
 from zcluster.apps.consuming import LOGGER, MemberLoop, Note
 from zcluster.apps.parts import Host, Part, on_thread
 from zcluster.base.types import SECOND
@@ -31,6 +30,9 @@ from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport
 from zcluster.tasks.shipping.program import Program
 from zcluster.text.escaping import escape, escape_lines
+
+if TYPE_CHECKING:
+    from zcluster.apps.consumers import Consumer
 
 HANDOVER_S: Final = 30.0
 """The least time that a batch in hand gets after a deploy. The successor cannot serve its partition meanwhile."""

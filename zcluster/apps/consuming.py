@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
-from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import find_declarations
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
@@ -37,6 +36,7 @@ from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.api import Client
+    from zcluster.apps.consumers import Consumer
 
 Function = Callable[[Any], Any]
 

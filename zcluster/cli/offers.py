@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 Words = Callable[[click.Context, click.Parameter], Iterable[str]]
 
+SIMULATED_FAULTS: Final = "network,crash,disk,pause,clock,membership,restore"
+"""The simulator's kinds of faults, repeated here because help and completion must not wait for its import."""
+
 
 def _of_setting(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
     from zcluster.config import BALANCERS, ENGINES, TRANSPORTS
@@ -39,9 +42,7 @@ def _nodes(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
 
 def _faults(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
     if ctx.info_name == "sim":
-        from zcluster.cli.proof import FAULTS
-
-        return ("all", "none", *FAULTS.split(","))
+        return ("all", "none", *SIMULATED_FAULTS.split(","))
     from zcluster.chaos.schedule import KINDS
 
     return tuple(KINDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import signal
@@ -13,13 +14,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+import msgspec
 
 from zcluster.cli.app import CHECK_FAILED, DEGRADED, UNDECIDED, App, check_reader, pass_app, styled
 from zcluster.cli.app import INTERRUPTED as EXIT_INTERRUPTED
 from zcluster.cli.arguments import DURATION, STREAM, take_output, write_text
 from zcluster.cli.main import verb
+from zcluster.cli.offers import SIMULATED_FAULTS
 from zcluster.cli.signals import on_termination
 from zcluster.config import ENGINES
+from zcluster.errors import InvalidInput, NotRunning
 from zcluster.platform import allowed_processors
 from zcluster.text.formatting import plural, seconds_text
 
@@ -35,9 +39,6 @@ if TYPE_CHECKING:
 SEEDS: Final = 100
 BAR: Final = 24
 RECENT_SHOWN: Final = 15
-FAULTS: Final = (
-    "network,crash,disk,pause,clock,membership,restore"  # said here too: help must not wait for the simulator
-)
 
 
 @verb("sim")
@@ -52,7 +53,9 @@ FAULTS: Final = (
 @click.option("--seeds", type=click.IntRange(1), help=f"Number of seeds (default {SEEDS}; 1 with --seed).")
 @click.option("--seed", type=click.IntRange(0), help="First seed (default 1).")
 @click.option("--for", "span", type=DURATION, metavar="TIME", help="Run consecutive seeds for this long.")
-@click.option("--faults", default="all", metavar="LIST", help=f"Kinds of faults: {FAULTS}; or all (default), or none.")
+@click.option(
+    "--faults", default="all", metavar="LIST", help=f"Kinds of faults: {SIMULATED_FAULTS}; or all (default), or none."
+)
 @click.option(
     "--only", metavar="LIST", help="Inject only the faults at these positions of the schedule, to replay a shrunk run."
 )
@@ -123,7 +126,6 @@ def sim(
 
 
 def _positions(text: str | None) -> tuple[int, ...] | None:
-    from zcluster.errors import InvalidInput
 
     if text is None:
         return None
@@ -179,7 +181,6 @@ def _show_outcome(app: App, report: Report) -> None:
 
 def _explain(app: App, case: Case, found: FailedSeed, faults: str) -> dict[str, Any]:
     """Find the shortest run that fails alike, show it, say how to see it again."""
-    import msgspec
 
     from zcluster.sim.prove import RUNS_MAX, shrink
     from zcluster.sim.run import run_case
@@ -282,7 +283,6 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
 def read(path: Path) -> list[Operation]:
     """Raises: InvalidInput, which names the file and, where there is one, the line."""
     from zcluster.checker.history import BadHistory, parse_history
-    from zcluster.errors import InvalidInput
     from zcluster.system.inputs import json_lines
 
     bytes_max = int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * HISTORY_MEMORY_SHARE)
@@ -297,7 +297,6 @@ def read(path: Path) -> list[Operation]:
 
 def write(path: Path, text: str) -> None:
     """Raises: InvalidInput."""
-    from zcluster.errors import InvalidInput
 
     try:
         write_text(path, text)
@@ -320,7 +319,6 @@ def verdict_fields(verdict: Verdict) -> dict[str, Any]:
 
 
 def _window_fields(window: Window) -> dict[str, Any]:
-    import json
 
     from zcluster.checker.history import encode_operation
     from zcluster.checker.verdict import needs
@@ -476,7 +474,6 @@ def chaos(
 def _exit_code(outcome: ChaosOutcome, *, unread: bool) -> int:
     """Return the exit code of a chaos run. A violation takes precedence; a closed output is not an error."""
     from zcluster.chaos.run import INTERRUPTED, TAKEN_DOWN
-    from zcluster.errors import NotRunning
 
     code = VERDICT_CODES[outcome.verdict.result]
     codes = {INTERRUPTED: 0 if unread else EXIT_INTERRUPTED, TAKEN_DOWN: NotRunning.exit_code}
@@ -543,7 +540,6 @@ def outcome_lines(outcome: ChaosOutcome) -> list[str]:
 
 
 def _fault_fields(fault: Fault) -> dict[str, Any]:
-    import msgspec
 
     return msgspec.structs.asdict(fault) | {"text": str(fault)}
 

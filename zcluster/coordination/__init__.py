@@ -11,8 +11,9 @@ order), `line` (one client's waiters), `acquiring` (timeouts and outages), `hold
 `claims` (the caller's own turn), and `locks` and `aio` (the public classes).
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from zcluster import _import_on_use
 
 if TYPE_CHECKING:
     from zcluster.coordination.aio import AsyncElection, AsyncLock, AsyncReadWriteLock, AsyncSemaphore
@@ -31,11 +32,8 @@ __all__ = [
     "Semaphore",
 ]
 
-if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+_MODULES = {name: ".aio" if name.startswith("Async") else ".locks" for name in __all__} | {"Dict": ".dictionary"}
+"""The module of each public name. Jobs and streams import `steps`, and need none of these."""
 
-    def __getattr__(name: str) -> object:
-        """Import a class at its first use. Jobs and streams import `steps`, and need none of these."""
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        module = "dictionary" if name == "Dict" else "aio" if name.startswith("Async") else "locks"
-        return getattr(import_module(f"{__name__}.{module}"), name)
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, _MODULES)

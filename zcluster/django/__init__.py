@@ -12,23 +12,25 @@ from __future__ import annotations
 
 from importlib import import_module
 
+from zcluster import _import_on_use
+
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
     from zcluster.django.backend import JobsBackend
     from zcluster.django.serving import serve_tasks
 
 __all__ = ["JobsBackend", "serve_tasks"]
-_MODULES = {"JobsBackend": "backend", "serve_tasks": "serving"}
+_MODULES = {"JobsBackend": ".backend", "serve_tasks": ".serving"}
 
-if not TYPE_CHECKING:
 
-    def __getattr__(name: str) -> object:
-        if name not in _MODULES:
-            raise AttributeError(f"module 'zcluster.django' has no attribute {name!r}")
-        try:
-            import_module("django.tasks")
-        except ModuleNotFoundError as error:
-            raise ImportError(
-                f"zcluster.django needs Django 6 or newer, and so Python 3.12 or newer ({error}): pip install django"
-            ) from None
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+def _require_django() -> None:
+    try:
+        import_module("django.tasks")
+    except ModuleNotFoundError as error:
+        raise ImportError(
+            f"zcluster.django needs Django 6 or newer, and so Python 3.12 or newer ({error}): pip install django"
+        ) from None
+
+
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, _MODULES, check=_require_django)

@@ -34,6 +34,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from zcluster import _import_on_use
+
 if TYPE_CHECKING:
     from zcluster.jobs.enqueueing import IdTaken
     from zcluster.jobs.failure_hooks import on_failure
@@ -50,20 +52,14 @@ __all__ = [
 ]
 
 _MODULES = {
-    "Abort": "retries",
-    "IdTaken": "enqueueing",
-    "Retry": "retries",
-    "around": "hooks",
-    "on_start": "hooks",
-    "on_failure": "failure_hooks",
+    "Abort": ".retries",
+    "IdTaken": ".enqueueing",
+    "Retry": ".retries",
+    "around": ".hooks",
+    "on_start": ".hooks",
+    "on_failure": ".failure_hooks",
 }
 """The module of each public name. They are imported on first use, so that `records` alone stays cheap to import."""
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
-
-    def __getattr__(name: str) -> object:
-        if name not in _MODULES:
-            raise AttributeError(f"module 'zcluster.jobs' has no attribute {name!r}")
-        import importlib
-
-        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    __getattr__ = _import_on_use(__name__, _MODULES)

@@ -6,10 +6,8 @@ import ctypes
 import errno
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
-
-from zcluster.platform.common import FileActions
 
 _SPAWN_FLAGS: Final = 0x04 | 0x08 | (0x400 if sys.platform == "darwin" else 0x80)  # SETSIGDEF, SETSIGMASK, SETSID
 _OPAQUE_WORDS: Final = 128
@@ -18,7 +16,7 @@ _OPAQUE_WORDS: Final = 128
 _library: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def spawn_session(command: list[str], environment: Mapping[str, str], actions: FileActions) -> int:
+def spawn_session(command: list[str], environment: Mapping[str, str], actions: Sequence[tuple[Any, ...]]) -> int:
     def check(code: int) -> None:
         if code:
             raise OSError(code, os.strerror(code), command[0])

@@ -24,8 +24,9 @@ Replicas import this package too, so each public name is imported on first use.
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from zcluster import _import_on_use
 
 if TYPE_CHECKING:
     from zcluster.streams.aio import AsyncReader, AsyncStream
@@ -51,23 +52,19 @@ __all__ = [
 ]
 
 _MODULES = {
-    "AsyncBatch": "groups.aio",
-    "AsyncGroup": "groups.aio",
-    "AsyncReader": "aio",
-    "AsyncStream": "aio",
-    "Batch": "groups.blocking",
-    "Group": "groups.blocking",
-    "GroupInfo": "groups.info",
-    "Page": "records",
-    "Reader": "blocking",
-    "Record": "records",
-    "Stream": "blocking",
-    "StreamInfo": "records",
+    "AsyncBatch": ".groups.aio",
+    "AsyncGroup": ".groups.aio",
+    "AsyncReader": ".aio",
+    "AsyncStream": ".aio",
+    "Batch": ".groups.blocking",
+    "Group": ".groups.blocking",
+    "GroupInfo": ".groups.info",
+    "Page": ".records",
+    "Reader": ".blocking",
+    "Record": ".records",
+    "Stream": ".blocking",
+    "StreamInfo": ".records",
 }
 
 if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
-
-    def __getattr__(name: str) -> object:
-        if name not in _MODULES:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    __getattr__ = _import_on_use(__name__, _MODULES)

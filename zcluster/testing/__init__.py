@@ -19,17 +19,18 @@ The user guide is docs/testing.md.
 
 from __future__ import annotations
 
+from zcluster import _import_on_use
+
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
     from zcluster.testing.cluster import ClusterUnderTest
 
 __all__ = ["ClusterUnderTest"]
 
-if not TYPE_CHECKING:
+# Shared by `plugin` and `fixtures`. They are here so that starting pytest loads no further module.
+MARKER = "zcluster"
+CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
+"""The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
 
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module 'zcluster.testing' has no attribute {name!r}")
-        from zcluster.testing.cluster import ClusterUnderTest
-
-        return ClusterUnderTest
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, {"ClusterUnderTest": ".cluster"})

@@ -10,8 +10,8 @@ import pytest
 
 from zcluster.client.kv.bulk import delete_all
 from zcluster.errors import Error
+from zcluster.testing import CLUSTERS, MARKER
 from zcluster.testing.cluster import ClusterUnderTest
-from zcluster.testing.plugin import CLUSTERS, MARKER
 
 CLEAN_S: Final = 10.0
 """Time limit for resetting a shared cluster. If it takes longer, the next test gets a new cluster."""

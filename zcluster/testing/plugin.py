@@ -15,6 +15,8 @@ from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
+from zcluster.testing import CLUSTERS, MARKER
+
 TYPE_CHECKING = False  # see zcluster/__init__.py
 if TYPE_CHECKING:
     from typing import Any
@@ -23,13 +25,10 @@ if TYPE_CHECKING:
     from zcluster.testing.fixtures import SharedCluster
     from zcluster.testing.jobs import JobsUnderTest
 
-MARKER = "zcluster"
 ALLOW_MARKER = "zcluster_allow_existing"
 FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared", "zcluster_jobs"})
 BEGAN_NS = time.time_ns()
 """Clusters created before this time are the developer's own."""
-CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
-"""The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
 JOBS: dict[str, JobsUnderTest] = {}
 """The `zcluster_jobs` of each test, by its node id."""
 

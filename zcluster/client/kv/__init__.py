@@ -15,17 +15,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from zcluster import _import_on_use
+
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV, Bounded, Consistency, bounded
 
 __all__ = ["KV", "Bounded", "Consistency", "bounded"]
 
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Resolve the released names at first use, so that importing this package loads nothing else."""
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from zcluster.client.kv import blocking
-
-        return getattr(blocking, name)
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, ".blocking"))
