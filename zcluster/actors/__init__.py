@@ -13,6 +13,7 @@ The router and a worker start and restart the process (`hosting`). They see no c
     client, handle, backend    the facades, and the interface that a cluster and Ray implement
     cluster                    that interface for a cluster
     lifetime, control          create, find and end actors
+    sources, unseen            warn of a changed class; log the exceptions of dropped futures
     process                    the entry point in the actor's process
     link, future, server       the two sides of calls
     items, sender              the two sides of a generator's items; `task_items` gives them to tasks

@@ -164,6 +164,9 @@ class ActorBackend(Protocol):
     def find(self, name: str, options: Options) -> ActorRef | None:
         """Return the living actor of this name, if there is one. `options.retries` applies to its calls."""
 
+    def warn_if_outdated(self, actor: ActorRef) -> None:
+        """Warn if the class of a named actor has changed since its construction, and the backend can tell."""
+
     def describe(self) -> list[ActorInfo]:
         """Describe the living actors."""
 

@@ -30,10 +30,10 @@ class Actors:
         _check_options(self._options)
         if self._options.retries and not self._options.get("restarts"):
             raise InvalidInput("retries sends an actor's unanswered calls again after a restart; also set restarts")
-        return ActorHandle(self._backend.create(cls, args, kwargs, self._options, method_names(cls)))
+        return self._handle(self._backend.create(cls, args, kwargs, self._options, method_names(cls)))
 
     def get(self, name: str) -> ActorHandle[Any]:
-        """Return a handle of the actor that has this name. Raises: UnknownActor."""
+        """Return a handle of the actor that has this name, and warn if its class has changed. Raises: UnknownActor."""
         _check_options(self._options)
         actor = self._find(name)
         if actor is None:
@@ -43,6 +43,11 @@ class Actors:
                 f"no actor is named {name!r}{f' (there are: {shown})' if names else ''}; "
                 f"create it with client.options(name={name!r}).actor(...)"
             )
+        return self._handle(actor)
+
+    def _handle(self, actor: ActorRef) -> ActorHandle[Any]:
+        if actor.name:
+            self._backend.warn_if_outdated(actor)
         return ActorHandle(actor)
 
     def list(self) -> builtins.list[ActorInfo]:

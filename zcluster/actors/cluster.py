@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from zcluster.actors import control, monitor
 from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef
 from zcluster.actors.future import CallFuture
+from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_arguments
@@ -92,6 +93,12 @@ class ClusterActors:
         actor = ClusterRef(spec.directory, record.id, record.name, record.class_name, record.methods, options.retries)
         actor.spec = spec
         return actor
+
+    def warn_if_outdated(self, actor: ActorRef) -> None:
+        from zcluster.actors import sources  # only named actors need it
+
+        if (record := control.read(self._spec, actor.id)) is not None:
+            sources.warn_if_changed(ActorFiles(self._spec.path), record)
 
     def describe(self) -> list[ActorInfo]:
         return [

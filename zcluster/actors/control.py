@@ -10,8 +10,11 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+import msgspec
+
 from zcluster.actors.hosting.files import ActorFiles
-from zcluster.actors.hosting.records import CLEANUP_NS, DEAD, RUNNING, ActorRecord
+from zcluster.actors.hosting.kept import KeptActors
+from zcluster.actors.hosting.records import CLEANUP_NS, DEAD, RESTARTING, RUNNING, ActorRecord
 from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
@@ -34,7 +37,10 @@ EXIT_S: Final = CLEANUP_NS / SECOND + 2.0
 # -- reading ----------------------------------------------------------------------------------------------------------
 def read(spec: ClusterSpec, actor_id: str) -> ActorRecord | None:
     """Return an actor's record; None if it died long ago, or the cluster was stopped."""
-    return ActorFiles(spec.path).read(actor_id)
+    record = ActorFiles(spec.path).read(actor_id)
+    if record is None and (kept := KeptActors(spec.path).read(actor_id)) is not None and not why_silent(spec):
+        return msgspec.structs.replace(kept.record, state=RESTARTING)  # the router is about to restore it
+    return record
 
 
 def list_actors(spec: ClusterSpec, ended: bool = False) -> list[ActorRecord]:
@@ -79,8 +85,15 @@ def explain_death(spec: ClusterSpec, actor_id: str, incarnation: int) -> ActorDi
 
 
 def _death(spec: ClusterSpec, actor_id: str, record: ActorRecord | None) -> ActorDied:
+    if record is None and (kept := KeptActors(spec.path).read(actor_id)) is not None:
+        return ActorDied(
+            f"{kept.record.label} has stopped with its cluster, and comes back with it. {why_silent(spec)}"
+        )
     if record is None:
-        reason = why_silent(spec) or "It ended long ago, or the cluster was stopped since; create it again"
+        reason = why_silent(spec) or (
+            "It ended long ago, or the cluster was stopped since; create it again. Only a service, or an actor with a "
+            "name and restarts, comes back with the cluster"
+        )
         return ActorDied(f"the actor {actor_id} no longer exists. {reason}")
     used = f" (restarts used: {record.deaths} of {record.restarts})" if record.deaths else ""
     error = ActorDied(f"{record.label} is dead: {record.cause}{used}")
@@ -93,9 +106,9 @@ def _wait(
     spec: ClusterSpec, actor_id: str, is_done: Callable[[ActorRecord], bool], timeout_s: float | None
 ) -> ActorRecord | None:
     """Return the actor's record when it satisfies `is_done`, is gone, or the time is up."""
-    files, record = ActorFiles(spec.path), None
+    record = None
     for _ in _polls(timeout_s):
-        record = files.read(actor_id)
+        record = read(spec, actor_id)
         if record is None or is_done(record):
             break
     return record
@@ -120,7 +133,7 @@ def register(spec: ClusterSpec, record: ActorRecord) -> ActorRecord:
     """
     for answer in _ask_repeatedly(spec, [queries.CreateActor(record)], ROUTER_S):
         for _ in _polls(ASK_S):
-            if (stored := read(spec, str(answer))) is not None:
+            if (stored := ActorFiles(spec.path).read(str(answer))) is not None:
                 return stored
     raise _no_effect(spec, "the actor was not created", ROUTER_S)
 

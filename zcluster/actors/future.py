@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, TypeVar
+import weakref
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from zcluster.actors import waits
+from zcluster.actors import unseen, waits
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.pickling import Arguments
 from zcluster.client.channel import Shield
@@ -37,6 +38,7 @@ class CallFuture(ActorFuture[T]):
     number = 0
     is_async = False
     inputs: Inputs | None = None
+    _report: weakref.finalize[..., Any] | None = None
 
     def __init__(self, method: str, arguments: Arguments, retries: int, keeps: object) -> None:
         self.method = method
@@ -57,6 +59,16 @@ class CallFuture(ActorFuture[T]):
         """Take the iterator of a generator as the result. Needs the channel's lock."""
         self._result = items
         self._finish(FINISHED, False)
+
+    def report_if_dropped(self, failure: bytes) -> None:
+        """Have the method's exception logged, unless the program asks for it before the future is gone."""
+        call = f"the call of {self.method}() on the actor {self.link.actor_id}"
+        self._report = weakref.finalize(self, unseen.report, liveness.forks, call, failure)
+
+    def _decode(self) -> None:
+        if self._report is not None:
+            self._report.detach()
+        super()._decode()
 
     def _wait(self, timeout: float | None) -> None:
         if self.link.links.forks != liveness.forks:

@@ -1,6 +1,7 @@
 """Create an actor, and end one without a name when it is no longer needed.
 
-An actor with a name lives until it is ended. One without a name ends at the first of these events:
+An actor with a name lives until it is ended, or without `restarts` until the cluster stops. One without a name
+ends at the first of these events:
 
     its handle and its calls are dropped, and no copy of the handle has left the process    `Ownership`
     the client that created it is closed, or the process exits                              `end_owned`

@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zcluster.actors import control, items, waits
+from zcluster.actors import control, items, unseen, waits
 from zcluster.actors.connection import (
     PROTOCOL,
     Addresses,
@@ -51,7 +51,7 @@ from zcluster.system.run_files import read_run_file
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.client.session import ROUTER_S
-from zcluster.tasks.protocol import PYTHON
+from zcluster.tasks.protocol import PYTHON, RAISED
 from zcluster.transport import liveness
 
 CALLS_MAX: Final = 10_000
@@ -157,6 +157,8 @@ class Link:
         elif type(message) is Reply:
             call = self.sent[message.number]
             self._release(call)
+            if message.status == RAISED:
+                call.report_if_dropped(message.data)
             call.settle(message.status, message.data, buffers)
         elif type(message) is Started:
             call = self.sent[message.number]
@@ -367,3 +369,4 @@ def _flush_at_exit() -> None:
     if liveness.forks in _links:
         with suppress(Closed):
             _links[liveness.forks].flush()
+        unseen.log_pending()

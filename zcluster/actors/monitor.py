@@ -6,6 +6,8 @@
 
 The files are not written at the same moment, but that causes no false alarm. A wait for a call that has not started
 cannot end by itself, so it still holds when it is read; and so, step by step, do the waits that lead to it.
+
+Each actor in a cycle has an unanswered call. So in an actor without one, the thread sleeps until a message arrives.
 """
 
 from __future__ import annotations
@@ -90,6 +92,8 @@ class Monitor:
         self.handles: weakref.WeakSet[object] = weakref.WeakSet()
         self._lock = process_channel().lock
         self._files = WaitFiles(Path(startup.directory) / "run" / "waits")
+        self.is_asleep = False
+        self._woken = threading.Event()
         self._is_running = False
         self._previous: set[Wait] = set()
 
@@ -99,9 +103,26 @@ class Monitor:
                 threading.Thread(target=self._run, name="zcluster-cycles", daemon=True).start()
                 self._is_running = True
 
+    def wake(self) -> None:
+        """End the sleep of an idle actor's monitor. Needs the channel's lock."""
+        self.is_asleep = False
+        self._woken.set()
+
+    def _sleep_while_idle(self) -> None:
+        with self._lock:
+            if self.server is None or not self.server.is_idle():
+                return
+            self.is_asleep = True
+            self._woken.clear()
+        self._previous = set()
+        with suppress(OSError):
+            self._files.withdraw()
+        self._woken.wait()
+
     def _run(self) -> None:
         cost_s = 0.0
         while True:
+            self._sleep_while_idle()
             time.sleep(max(CHECK_S, cost_s / CPU_SHARE_MAX))
             began = time.thread_time()
             with suppress(OSError, Closed):  # the disk is full, or the process is exiting
@@ -164,13 +185,13 @@ def _main_key() -> str:
 _monitors: Final[dict[int, Monitor]] = {}
 
 
-def _process_monitor() -> Monitor:
+def process_monitor() -> Monitor:
     return _monitors.get(os.getpid()) or _monitors.setdefault(os.getpid(), Monitor())
 
 
 def watch_actor(server: Server) -> None:
     """Monitor this process, which is an actor, from now on."""
-    monitor = _process_monitor()
+    monitor = process_monitor()
     monitor.server = server
     monitor.start()
 
@@ -178,6 +199,6 @@ def watch_actor(server: Server) -> None:
 def watch_handle(handle: object) -> None:
     """Monitor this process while the handle exists, if it is a runner. Other processes cannot be waited for."""
     if runner.inside and os.getpgrp() == os.getpid():  # a child that a runner forks stays in the runner's group
-        monitor = _process_monitor()
+        monitor = process_monitor()
         monitor.handles.add(handle)
         monitor.start()

@@ -9,9 +9,11 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
+from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import address_of, socket_file_of
 from zcluster.config import load_spec
 from zcluster.tasks.worker import startup
@@ -22,8 +24,9 @@ _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
 
 def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
-    from zcluster.actors import server  # the creator imports this module too, and needs no server
+    from zcluster.actors import server, sources  # the creator imports this module too, and needs no server
 
+    sources.store(ActorFiles(Path(startup.directory)), actor_id, cls)
     with become_actor(actor_id) as listeners:
         server.serve(server.Server(cls, listeners, actor_id), cls, lambda: cls(*args, **kwargs))
 

@@ -26,7 +26,7 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from zcluster.actors import monitor
+from zcluster.actors import monitor, unseen
 from zcluster.actors.connection import (
     PROTOCOL,
     Cancel,
@@ -50,7 +50,7 @@ from zcluster.errors import CallCycle, Conflict, Unpicklable, WrongType
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
-from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
+from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks.worker.runner import report_constructed
@@ -121,6 +121,8 @@ class Server:
         self._listeners = listeners  # the actor's own address, and its socket file if it has one
         self._instance: object = None
         self._is_closed = False
+        self._is_accepting = True
+        self._monitor = monitor.process_monitor()
         self._forks = liveness.forks
         self._queued: OrderedDict[IncomingCall, None] = OrderedDict()
         self._running: set[IncomingCall] = set()
@@ -146,6 +148,7 @@ class Server:
 
     # -- receiving, with the channel's lock ---------------------------------------------------------------------------
     def _watch_listeners(self, events: int) -> None:
+        self._is_accepting = bool(events)
         for listener in self._listeners:
             self.channel.watch(listener.fileno(), events, partial(self._accept, listener))
 
@@ -156,11 +159,14 @@ class Server:
             return
         except OSError:  # out of descriptors: the caller stays in the backlog, and `tick` tries again
             self._watch_listeners(0)
+            self._monitor.wake()
             return
         if peer is not None:
             Caller(self, peer)
 
     def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
+        if self._monitor.is_asleep:
+            self._monitor.wake()
         if type(message) is Request:
             call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
             if caller.refusal:
@@ -211,7 +217,10 @@ class Server:
         if call.caller.calls.pop(number, None) is None:  # a generator that was refused
             return
         sizes = [len(buffer) for buffer in outcome.buffers] if outcome.buffers else []
-        call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
+        is_sent = call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
+        is_unread = not is_sent or (call.sender is not None and call.sender.is_closed)
+        if is_unread and outcome.status == RAISED:
+            unseen.report(self._forks, f"the call of {self._name(call)}() by process {call.caller.pid}", outcome.data)
 
     # -- running, in the main thread ----------------------------------------------------------------------------------
     def _construct(self, construct: Callable[[], object]) -> None:
@@ -410,11 +419,17 @@ class Server:
     def _name(self, call: IncomingCall) -> str:
         return f"{self._class_name}.{call.request.method}"
 
+    def is_idle(self) -> bool:
+        """Return whether only a caller's message can give the monitor something to do."""
+        is_paused = (call.sender is not None and not call.sender.may_continue() for call in self._running)
+        return self._is_accepting and not self._queued and all(is_paused)
+
     def tick(self) -> None:
         """Report the calls that take long as started, and resume accepting connections."""
         if self._is_closed:
             return
-        self._watch_listeners(select.POLLIN)
+        if not self._is_accepting:
+            self._watch_listeners(select.POLLIN)
         for call in self._running:
             if not call.announced:
                 self._announce(call)

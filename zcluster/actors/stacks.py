@@ -1,8 +1,9 @@
-"""Find out what this process waits for, by reading the stacks of its threads and coroutines as a debugger does.
+"""Find out what this process waits for.
 
-Reading stacks costs the calls themselves nothing, and also sees the waits inside `concurrent.futures` and `asyncio`,
-which have no hooks. `_WAITS` lists the functions that count as waiting. Any other way to wait is not seen, and neither
-is a wait with a short time limit, which ends by itself.
+Waits for calls, room and items note themselves (`waits`). Those inside `concurrent.futures`, `threading` and `asyncio`
+have no hooks, so they are read from the stacks of threads and coroutines, as a debugger does; so are the waits for
+tasks, which thus cost a program without actors nothing. `_WAITS` lists these functions, and a variable that one of them
+has lost is reported. Any other way to wait is not seen, and neither is a wait with a short time limit.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future
+from functools import cache
 from itertools import chain, islice
 from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Final, NamedTuple
@@ -82,6 +84,12 @@ def _name(frame: FrameType) -> str:
     return f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
 
 
+@cache
+def _report_unreadable(function: str, reason: str) -> None:
+    """Say once that this version of Python has changed a listed function."""
+    sys.stderr.write(f"zcluster: a call cycle that waits in {function} is not noticed on this Python: {reason}\n")
+
+
 def _is_short(waiting: _Waiting) -> bool:
     return waiting.timeout_s is not None and waiting.timeout_s <= SHORT_S
 
@@ -130,8 +138,12 @@ class Survey:
                     waiter = inner
                 elif name in _WAITS:
                     self._add_waiting(waiter, _WAITS[name](frame.f_locals))
-            except (KeyError, AttributeError, RuntimeError, TypeError):
-                continue  # the function is not waiting at the moment, so its variables are missing or changing
+            except KeyError as error:  # harmless if the function has only not set the variable yet
+                code = frame.f_code
+                if error.args[0] not in (*code.co_varnames, *code.co_cellvars):
+                    _report_unreadable(name, f"it has no variable {error}")
+            except (AttributeError, RuntimeError, TypeError):
+                continue  # the function is not waiting at the moment, so its variables are changing
         return waiter
 
     def _add_waiting(self, waiter: str, waiting: _Waiting) -> None:

@@ -251,7 +251,7 @@ def test_clients_that_create_one_name_at_once_get_one_actor(cluster, client) -> 
 
 
 # -- whole clusters ---------------------------------------------------------------------------------------------------
-def test_a_stopped_cluster_leaves_no_actor_and_one_without_workers_refuses(tmp_path: Path) -> None:
+def test_only_a_named_actor_with_restarts_outlasts_a_stop_and_no_workers_means_no_actors(tmp_path: Path) -> None:
     with zcluster.LocalCluster(nodes=1, workers=1, data_dir=tmp_path / "data") as cluster, cluster.connect() as client:
         tidy = client.options(name="tidy").actor(Tidy, tmp_path)
         pid = tidy.pid().result(WAIT_S)
@@ -261,12 +261,23 @@ def test_a_stopped_cluster_leaves_no_actor_and_one_without_workers_refuses(tmp_p
             client.actor(Box)
         cluster.scale_workers(1)
         box = client.options(name="box", restarts=5).actor(Box)
+        plain = client.options(name="plain").actor(Box)
         pid = box.pid().result(WAIT_S)
         cluster.close()
         assert is_gone(pid)
         assert not list((cluster.directory / "run").iterdir())
         with pytest.raises(zcluster.ActorDied, match="no longer exists"):
+            plain.get().result(WAIT_S)
+        with pytest.raises(zcluster.ActorDied, match="'box' has stopped with its cluster, and comes back with it"):
             box.get().result(WAIT_S)
+    with zcluster.LocalCluster(nodes=1, workers=1, data_dir=tmp_path / "data") as cluster, cluster.connect() as client:
+        assert box.pid().result(WAIT_S) != pid
+        assert client.actors.get("box") == box
+        assert [actor.name for actor in client.actors.list()] == ["box"]
+        with pytest.raises(zcluster.ActorDied, match="Only a service"):
+            plain.get().result(WAIT_S)
+        client.actors.end(box)
+        assert not list((cluster.directory / "actors").iterdir())
 
 
 def test_under_random_kills_every_call_ends_and_none_runs_twice(cluster, client, tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ import time
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 
 import zcluster
@@ -402,3 +403,52 @@ def test_task_waits_for_an_actor_that_waits_for_a_task_on_a_full_pool(client, a)
 
     pid = client.submit(lambda: a.run(pid_of_a_task).result()).result(LIMIT_S)
     assert pid != a.run(os.getpid).result()
+
+
+# -- mistakes that must leave a trace ---------------------------------------------------------------------------------
+def test_exception_is_logged_if_its_future_is_dropped_unread(a, caplog) -> None:
+    assert a.run(int, "read").exception(LIMIT_S)
+    a.run(int, "dropped at once")
+    kept = a.run(int, "dropped later")
+    a.echo(1).result(LIMIT_S)
+    until(lambda: "dropped at once" in caplog.text)
+    assert "dropped later" not in caplog.text
+    del kept
+    until(lambda: "dropped later" in caplog.text)
+    assert "'read'" not in caplog.text
+
+
+def test_getting_a_named_actor_warns_only_if_its_class_has_changed(client, tmp_path, monkeypatch) -> None:
+    source = "class Base:\n    def version(self): return 1\nclass Edited(Base): pass\n"
+    (tmp_path / "edited_actor.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    cls, named = __import__("edited_actor").Edited, client.options(name="edited")
+    assert named.actor(cls).version().result(LIMIT_S) == 1
+    (tmp_path / "edited_actor.py").write_text(f"# a comment\n\n{source}UNRELATED = 1\n")
+    client.actors.get("edited")  # a warning would be an error here
+    (tmp_path / "edited_actor.py").write_text(source.replace("1", "22"))
+    with pytest.warns(RuntimeWarning, match="another version of the class Base"):
+        named.actor(cls)
+    del sys.modules["edited_actor"]
+    with pytest.warns(RuntimeWarning, match="another version") as caught:
+        client.actors.get("edited")
+    assert caught[0].filename == __file__
+    assert client.actors.end("edited")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts the context switches of threads")
+def test_idle_actor_does_not_wake_up(client) -> None:
+    actor = client.actor(Subject)
+    actor.note(actor).result(LIMIT_S)  # a handle makes no difference
+    process = psutil.Process(actor.run(os.getpid).result(LIMIT_S))
+
+    def count_wakes() -> int:
+        return sum(psutil.Process(thread.id).num_ctx_switches().voluntary for thread in process.threads())
+
+    def is_quiet() -> bool:
+        before = count_wakes()
+        time.sleep(3 * monitor.CHECK_S)
+        return count_wakes() == before
+
+    until(is_quiet)
+    client.actors.end(actor)

@@ -67,3 +67,40 @@ def test_old_records_and_unclaimed_recipes_are_removed(router, tmp_path: Path, m
     router.turn(0)
     assert sorted(os.listdir(directory)) == ["living.json", "living.recipe", "new.recipe", "second.json"]
     assert not ActorFiles(tmp_path).read("second").alive
+
+
+# -- after the cluster was stopped ------------------------------------------------------------------------------------
+KEPT_SAMPLE = """{"python": "%s", "protocol": %d, "record": {"id": "a", "name": "model", "class_name": "models:Model",
+"methods": ["predict"], "creator": {"pid": 7, "ticks": 1, "namespace": ""}, "created_at": 1.0, "restarts": 3,
+"deaths": 1, "state": "running", "incarnation": 2, "worker": "n1.w1",
+"worker_process": {"pid": 8, "ticks": 1, "namespace": ""}, "pid": 9, "cause": "", "exception": ""}}"""
+
+
+def start_with_kept(backend: Any, text: str) -> ActorRecord | None:
+    """Start a router where a stopped cluster has left this file, and return the actor's record."""
+    kept = backend.spec.path / "actors"
+    kept.mkdir()
+    (kept / "a.recipe").write_bytes(b"the recipe")
+    (kept / "a.json").write_text(text)
+    actors.Actors(backend).close()
+    return ActorFiles(backend.spec.path).read("a")
+
+
+def test_kept_actor_goes_on_with_its_next_incarnation_and_uses_up_no_restart(backend) -> None:
+    record = start_with_kept(backend, KEPT_SAMPLE % (p.PYTHON, p.PROTOCOL))
+    assert (record.state, record.incarnation, record.deaths, record.worker_process) == ("restarting", 3, 1, None)
+    assert ActorFiles(backend.spec.path).recipe_path("a").read_bytes() == b"the recipe"
+
+
+@pytest.mark.parametrize("versions", [("2.7", p.PROTOCOL), (p.PYTHON, 0)])
+def test_kept_actor_of_another_version_is_dead_and_says_why(backend, versions) -> None:
+    record = start_with_kept(backend, KEPT_SAMPLE % versions)
+    assert record.state == "dead"
+    assert "another version" in record.cause
+    assert not list((backend.spec.path / "actors").iterdir())
+
+
+def test_damaged_kept_actor_is_reported_and_removed(backend, capsys) -> None:
+    assert start_with_kept(backend, "") is None
+    assert "does not come back" in capsys.readouterr().err
+    assert not list((backend.spec.path / "actors").iterdir())

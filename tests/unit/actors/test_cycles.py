@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import operator
 import os
 import pkgutil
+import sys
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor
 
@@ -64,6 +66,15 @@ def test_each_listed_function_exists_and_has_the_variables_that_are_read(name: s
     assert code.co_qualname == name.partition(":")[2]
     assert read
     assert read <= {*code.co_varnames, *code.co_cellvars}
+
+
+def test_variable_that_a_function_has_lost_is_reported_once(monkeypatch, capsys) -> None:
+    name = f"{__name__}:test_variable_that_a_function_has_lost_is_reported_once"
+    for variable in ("not_set_yet", "renamed", "renamed"):
+        monkeypatch.setitem(stacks._WAITS, name, operator.itemgetter(variable))
+        Survey()._add_stack("main", [sys._getframe()])
+    not_set_yet = capsys.readouterr().err.splitlines()
+    assert [line.rpartition(": ")[2] for line in not_set_yet] == ["it has no variable 'renamed'"]
 
 
 def key_of(target: object) -> str:

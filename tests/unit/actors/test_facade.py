@@ -37,6 +37,9 @@ class Backend:
     def find(self, name, options):
         return next((actor for actor in self.actors if actor.name == name), None)
 
+    def warn_if_outdated(self, actor):
+        pass
+
     def describe(self):
         return [ActorInfo(actor.id, actor.name, actor.class_name, "running") for actor in self.actors]
 

@@ -5,6 +5,7 @@
     worker     a worker's part: the runners that are actors, outside the task slot
     records    the state of an actor
     files      stores records and recipes. Callers read them too
+    kept       the actors that come back after the cluster was stopped
 
 `tasks.hosting` has the messages between router and workers, and the interfaces through which their loops call this.
 """

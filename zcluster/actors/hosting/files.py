@@ -2,10 +2,11 @@
 
     run/actors/ID.recipe   how to construct the actor. Its creator writes it, and the worker that hosts it reads it
                ID.json     its `ActorRecord`. Only the router writes it, and any process may read it
+               ID.sources  the code that a named actor runs; see `actors.sources`
 
 A record is replaced atomically, so readers need no lock and no router. The router removes a recipe when no further
 construction can follow, because it holds the creator's environment variables, and keeps the latest records of dead
-actors. All files go when the cluster stops. Like all run files, they are not synced.
+actors. All files go when the cluster stops, but see `kept`. Like all run files, they are not synced.
 """
 
 from __future__ import annotations
@@ -47,17 +48,35 @@ def remove_sockets(socket_directory: str, actor_id: str) -> None:
             path.unlink()
 
 
+def make_directory(path: Path) -> None:
+    """Create a directory for the cluster's users alone, unless it exists. Raises: OSError."""
+    with suppress(FileExistsError):
+        path.mkdir(mode=0o700)
+        share(path)
+
+
+def link_or_copy(source: Path, target: Path) -> None:
+    """Give a file that never changes a second name, unless it has that one. Raises: OSError."""
+    from zcluster.system.run_files import write_file
+
+    if not target.exists():
+        try:
+            os.link(source, target)
+        except OSError:  # it is another user's, or the file system has no links
+            write_file(target, source.read_bytes())
+
+
 class ActorFiles:
     """The actors' directory of the cluster in `cluster_directory`."""
 
     def __init__(self, cluster_directory: Path) -> None:
-        self._directory = cluster_directory / "run" / "actors"
+        self.directory = cluster_directory / "run" / "actors"
 
     # -- records ------------------------------------------------------------------------------------------------------
     def read(self, actor_id: str) -> ActorRecord | None:
         """Return an actor's record, or None if there is none. Raises: OSError."""
         try:
-            return _decode_record((self._directory / f"{actor_id}.json").read_bytes())
+            return _decode_record((self.directory / f"{actor_id}.json").read_bytes())
         except (FileNotFoundError, msgspec.DecodeError):  # a loss of power may leave an empty file
             return None
 
@@ -70,11 +89,11 @@ class ActorFiles:
         """Raises: OSError."""
         from zcluster.system.run_files import write_file  # routers and workers start faster without it
 
-        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(record))
+        write_file(self.directory / f"{record.id}.json", msgspec.json.encode(record))
 
     def remove(self, actor_id: str) -> None:
         with suppress(OSError):
-            (self._directory / f"{actor_id}.json").unlink()
+            (self.directory / f"{actor_id}.json").unlink()
 
     def signal_hosted(self, worker_pid: int, number: int) -> None:
         """Send a signal to the process groups of the actors that a worker process hosts."""
@@ -89,37 +108,38 @@ class ActorFiles:
     def read_recipe(self, actor_id: str) -> Recipe:
         """Raises: OSError, ValueError."""
         try:
-            return _decode_recipe(self._recipe_path(actor_id).read_bytes())
+            return _decode_recipe(self.recipe_path(actor_id).read_bytes())
         except msgspec.DecodeError as error:
-            raise ValueError(f"{self._recipe_path(actor_id)} is damaged: {error}") from None
+            raise ValueError(f"{self.recipe_path(actor_id)} is damaged: {error}") from None
 
     def write_recipe(self, actor_id: str, recipe: Recipe) -> None:
         """Write the recipe of an actor that the router does not know yet. Raises: OSError."""
-        with suppress(FileExistsError):
-            self._directory.mkdir(mode=0o700)
-            share(self._directory)
+        make_directory(self.directory)
         try:
-            self._recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))
-            share(self._recipe_path(actor_id))
+            self.recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))
+            share(self.recipe_path(actor_id))
         except BaseException:
             self.remove_recipe(actor_id)
             raise
 
     def remove_recipe(self, actor_id: str) -> None:
         with suppress(OSError):
-            self._recipe_path(actor_id).unlink()
+            self.recipe_path(actor_id).unlink()
 
     def remove_unclaimed_recipes(self, known: Container[str]) -> None:
         with suppress(OSError):
             for actor_id in self._ids(".recipe"):
-                if actor_id not in known and time.time() - self._recipe_path(actor_id).stat().st_mtime > UNCLAIMED_S:
+                if actor_id not in known and time.time() - self.recipe_path(actor_id).stat().st_mtime > UNCLAIMED_S:
                     self.remove_recipe(actor_id)
 
-    def _recipe_path(self, actor_id: str) -> Path:
-        return self._directory / f"{actor_id}.recipe"
+    def recipe_path(self, actor_id: str) -> Path:
+        return self.directory / f"{actor_id}.recipe"
+
+    def sources_path(self, actor_id: str) -> Path:
+        return self.directory / f"{actor_id}.sources"
 
     def _ids(self, suffix: str) -> list[str]:
         try:
-            return [name.removesuffix(suffix) for name in os.listdir(self._directory) if name.endswith(suffix)]
+            return [name.removesuffix(suffix) for name in os.listdir(self.directory) if name.endswith(suffix)]
         except FileNotFoundError:
             return []

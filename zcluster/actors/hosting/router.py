@@ -9,6 +9,7 @@ waiting for any worker, and never starts an incarnation a second time.
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ import msgspec
 
 from zcluster.actors.hosting import records as a
 from zcluster.actors.hosting.files import ActorFiles, remove_sockets
+from zcluster.actors.hosting.kept import KeptActors
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.hosting.registry import Registry
 from zcluster.base.types import MS, SECOND, Nanoseconds
@@ -45,12 +47,16 @@ class Actors:
         self._backend = backend
         self._files = ActorFiles(backend.spec.path)
         records = self._files.read_all()
-        self._registry = Registry(records)
+        self._kept = KeptActors(backend.spec.path)
+        restored = self._kept.restore(records)
+        self._registry = Registry([*records, *restored])
+        self._registry.changed |= {record.id: record for record in restored}
         self._dead = deque(record.id for record in records if record.state == a.DEAD)
         self._watches: dict[ProcessId, ProcessWatch] = {}
         self._died: set[ProcessId] = set()
         self._sweep_at: Nanoseconds = 0
         backend.on_joined, backend.on_hosted = self._on_joined, self._on_hosted
+        self._store()
 
     # -- events -------------------------------------------------------------------------------------------------------
     def create(self, fields: object) -> str:
@@ -114,6 +120,7 @@ class Actors:
             if not record.alive or (record.state == a.RUNNING and not record.restarts):
                 self._files.remove_recipe(record.id)
             try:
+                self._kept.update(record)
                 self._files.write(record)
             except OSError:
                 if record.alive:
@@ -121,6 +128,8 @@ class Actors:
                 self._files.remove(record.id)  # this also tells its callers that it is dead
             if record.state in (a.RESTARTING, a.DEAD):
                 remove_sockets(self._backend.spec.socket_directory, record.id)
+                with suppress(OSError):
+                    self._files.sources_path(record.id).unlink()
             del changed[record.id]
             if record.state == a.DEAD:
                 self._dead.append(record.id)

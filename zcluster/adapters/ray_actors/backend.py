@@ -89,6 +89,9 @@ class RayActors:
         status = _status_of_living(host)
         return None if status is None else RayActor(status.identity, options.retries, host)
 
+    def warn_if_outdated(self, actor: ActorRef) -> None:
+        """Do nothing: the actor's files may be on another machine."""
+
     def describe(self) -> list[ActorInfo]:
         names = [each["name"] for each in ray.util.list_named_actors(True) if each["namespace"] == NAMESPACE]
         statuses = [_status_of_living(find_host(name)) for name in names if name.startswith((NAMED, UNNAMED))]

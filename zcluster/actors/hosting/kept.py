@@ -1,0 +1,95 @@
+"""The actors that come back after the cluster was stopped: those with a name and `restarts`.
+
+    actors/ID.recipe   a link to the recipe in run/, or a copy of it
+           ID.json     `Kept`, the latest record
+
+Stopping the cluster empties run/, but not this directory. The router changes a file here before the one in run/, so an
+actor that has ended never comes back, and no incarnation's number is used twice.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zcluster.actors.hosting.files import ActorFiles, link_or_copy, make_directory
+from zcluster.actors.hosting.records import DEAD, RESTARTING, STARTING, ActorRecord
+from zcluster.tasks.protocol import PROTOCOL, PYTHON
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """`python` and `protocol` say which runners can read the recipe."""
+
+    python: str
+    protocol: int
+    record: ActorRecord
+
+
+_decode: Final = msgspec.json.Decoder(Kept).decode
+
+
+class KeptActors:
+    """The kept actors of the cluster in `cluster_directory`. Only the router changes them."""
+
+    def __init__(self, cluster_directory: Path) -> None:
+        self._directory = cluster_directory / "actors"
+        self._files = ActorFiles(cluster_directory)
+
+    def read(self, actor_id: str) -> Kept | None:
+        try:
+            return _decode((self._directory / f"{actor_id}.json").read_bytes())
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+
+    def update(self, record: ActorRecord) -> None:
+        """Store a record if its actor is to be kept, and remove one that has ended. Raises: OSError."""
+        from zcluster.system.run_files import write_file  # routers start faster without it
+
+        if not (record.name and record.restarts):
+            return
+        if not record.alive:
+            self._remove(record.id)
+            return
+        make_directory(self._directory)
+        with suppress(FileNotFoundError):  # the construction then fails, and says why
+            link_or_copy(self._files.recipe_path(record.id), self._directory / f"{record.id}.recipe")
+        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(PYTHON, PROTOCOL, record)))
+
+    def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
+        """Put back the recipes of the kept actors that are not `present` in run/, and return their next records."""
+        ids, names = {record.id for record in present}, {record.name for record in present if record.alive}
+        restored = []
+        for actor_id in sorted({path.stem for path in self._directory.glob("[!.]*")} - ids):
+            kept = self.read(actor_id)
+            if kept is None or kept.record.name in names:
+                sys.stderr.write(f"router: the actor {actor_id} does not come back: its file is damaged or outdated\n")
+                self._remove(actor_id)
+            else:
+                restored.append(self._restore(kept))
+        return restored
+
+    def _restore(self, kept: Kept) -> ActorRecord:
+        record = msgspec.structs.replace(
+            kept.record, incarnation=kept.record.incarnation + 1, worker="", worker_process=None, pid=0
+        )
+        problem = "it was created with another version of Python or zcluster"
+        try:
+            make_directory(self._files.directory)
+            if (kept.python, kept.protocol) == (PYTHON, PROTOCOL):
+                link_or_copy(self._directory / f"{record.id}.recipe", self._files.recipe_path(record.id))
+                state = STARTING if record.state == STARTING else RESTARTING
+                return msgspec.structs.replace(record, state=state, cause="the cluster was stopped")
+        except OSError as error:
+            problem = f"its arguments cannot be read: {error}"
+        cause = f"it has not come back with the cluster, because {problem}. Create it again, or deploy it as a service"
+        return msgspec.structs.replace(record, state=DEAD, cause=cause)
+
+    def _remove(self, actor_id: str) -> None:
+        for suffix in (".json", ".recipe"):
+            with suppress(OSError):
+                os.unlink(self._directory / f"{actor_id}{suffix}")
