@@ -90,6 +90,16 @@ PANELS = (
     Panel("Jobs by function", "none", (("zcluster_job_function_jobs{} > 0", "{{function}} {{state}}"),)),
     Panel("Run time of jobs", "s", quantiles("zcluster_job_run_seconds", "function")),
     Panel("Waiting time of jobs", "s", quantiles("zcluster_job_wait_seconds", "function")),
+    Panel("Replicas of services", "none", (("zcluster_service_replicas{}", "{{service}}"),)),
+    Panel(
+        "Calls of services",
+        "ops",
+        (
+            ("rate(zcluster_service_calls_total{}[$__rate_interval])", "{{service}}"),
+            ("rate(zcluster_service_errors_total{}[$__rate_interval])", "{{service}} errors"),
+        ),
+    ),
+    Panel("Latency of services", "s", quantiles("zcluster_service_call_seconds", "service")),
     Panel("Appended records", "ops", (("rate(zcluster_stream_next_offset{}[$__rate_interval])", "{{stream}}"),)),
     Panel("Lag of consumer groups", "none", (("zcluster_group_lag{}", "{{stream}} {{group}}"),)),
     Panel("Size of streams", "bytes", (("zcluster_stream_bytes{}", "{{stream}}"),)),

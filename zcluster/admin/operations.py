@@ -8,7 +8,8 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import suppress
+from typing import Any, Final
 
 import msgspec
 
@@ -22,15 +23,12 @@ from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning,
 from zcluster.status import overview
 from zcluster.status.judge import judge_processes
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
-from zcluster.status.replies import ChildProcess, RouterReply
+from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
 from zcluster.system import guests, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
 from zcluster.text.formatting import duration_text
-
-if TYPE_CHECKING:
-    from zcluster.jobs.info import QueueInfo
 
 LOOK_HEALTHY_S: Final = 0.5
 VERSION_S: Final = 5.0
@@ -40,7 +38,9 @@ TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
 JOBS_PREFIX: Final = "zcluster/jobs/"
 """The same as `jobs.records.ROOT`, which a cluster without jobs should not have to import."""
-JOBS_S: Final = 2.0
+SERVICES_PREFIX: Final = "zcluster/services/"
+"""Likewise for the records of services."""
+STORE_S: Final = 2.0
 GIVE_UP_DEATHS: Final = 6
 """A process that has died this often right after its start will not make the cluster ready: say so early."""
 
@@ -53,7 +53,7 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> Status:
 
     Args:
         measured: include the age, processor time and memory of each process.
-        jobs: include the queues of jobs, which are read from the store, and the actors.
+        jobs: include the actors, and the jobs, services and consumers' lag, which are read from the store.
     """
     spec = load_spec(access.directory)
     try:
@@ -62,8 +62,9 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> Status:
         return report.describe(spec, None, Replies({}))
     able = [p.name for p in supervisor.processes if p.kind != "worker" and p.state == "up" and not p.paused]
     replies = access.ask_status(able)
-    job_queues = _job_queues(spec, find_leader(spec, replies.nodes)[0]) if jobs else None
-    status = report.describe(spec, supervisor, replies, job_queues)
+    leader, _ = find_leader(spec, replies.nodes)
+    stored = _read_store(spec, leader, supervisor) if jobs and leader is not None else report.NOT_READ
+    status = report.describe(spec, supervisor, replies, stored)
     if measured:
         _measure(access, status)
     if jobs and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
@@ -84,31 +85,29 @@ def _measure(access: Access, status: Status) -> None:
             process.usage = Usage(uptime_seconds=round(identity.age_seconds, 1))
 
 
-def _job_queues(spec: ClusterSpec, leader: str | None) -> list[QueueInfo] | None:
-    """Describe the queues of jobs, or return None if the store does not answer.
+def _read_store(spec: ClusterSpec, leader: str, supervisor: SupervisorReply) -> report.Stored:
+    """Read the queues of jobs, the services, and the streams if consumers are deployed.
 
-    One request finds out whether there are any, so a cluster without jobs needs no client and none of its imports.
+    One request finds out whether there are any, so a cluster without them needs no client and none of their imports.
     """
-    if leader is None:
-        return None
-    first_key = wire.encode([wire.EVENTUAL, 0, [[wire.OP_LIST, JOBS_PREFIX, None, 1]]])
-    kind, body = ask(spec, [leader], wire.READ, first_key, timeout_s=JOBS_S).get(leader, (0, b""))
+    first_keys = [[wire.OP_LIST, prefix, None, 1] for prefix in (JOBS_PREFIX, SERVICES_PREFIX)]
+    request = wire.encode([wire.EVENTUAL, 0, first_keys])
+    kind, body = ask(spec, [leader], wire.READ, request, timeout_s=STORE_S).get(leader, (0, b""))
     match wire.decode(body) if kind == wire.RESULT else None:
-        case [[[], False]]:
-            return []
-        case [[[str(), bytes()], _]]:
-            return _read_job_queues(spec)
-    return None
-
-
-def _read_job_queues(spec: ClusterSpec) -> list[QueueInfo] | None:
+        case [[list(job_keys), _], [list(service_keys), _]]:
+            has_consumers = any(runner.consumers for runner in supervisor.job_runners)
+        case _:
+            return report.NOT_READ
+    if not (job_keys or service_keys or has_consumers):
+        return report.Stored([], [], [])
     from zcluster.api import Client
 
-    try:
-        with Client(spec) as client:
-            return client.jobs.queues(timeout=JOBS_S)
-    except Error:
-        return None
+    stored = report.NOT_READ
+    with suppress(Error), Client(spec) as client:
+        stored = stored._replace(job_queues=client.jobs.queues(timeout=STORE_S) if job_keys else [])
+        stored = stored._replace(services=overview.services(client, STORE_S) if service_keys else [])
+        stored = stored._replace(streams=overview.streams(client, STORE_S) if has_consumers else [])
+    return stored
 
 
 class Steps:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,7 @@ from zcluster.base.problems import Failure
 from zcluster.base.types import Index
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
+from zcluster.status.apps import describe_consumers, describe_services
 from zcluster.status.digests import compare_digests
 from zcluster.status.judge import judge
 from zcluster.status.network import describe_network
@@ -31,6 +32,7 @@ from zcluster.status.records import (
     ProcessStatus,
     Quorums,
     Status,
+    StreamStatus,
     SupervisorStatus,
     Usage,
     WorkerStatus,
@@ -42,6 +44,7 @@ from zcluster.text.formatting import age_text
 
 if TYPE_CHECKING:
     from zcluster.jobs.info import QueueInfo
+    from zcluster.services.overview import ServiceInfo
 
 LOOK_BACK: Final = 1_000
 """The number of events that are searched for an earlier record of the same difference."""
@@ -56,14 +59,24 @@ class Position(msgspec.Struct):
     checkpoint_index: int | None = None
 
 
+class Stored(NamedTuple):
+    """The parts of a status that are read from the store. Each is None if the store did not answer or was not asked."""
+
+    job_queues: list[QueueInfo] | None = None
+    services: list[ServiceInfo] | None = None
+    streams: list[StreamStatus] | None = None
+
+
+NOT_READ: Final = Stored()
+
+
 def describe(
-    spec: ClusterSpec, supervisor: SupervisorReply | None, replies: Replies, job_queues: list[QueueInfo] | None = None
+    spec: ClusterSpec, supervisor: SupervisorReply | None, replies: Replies, stored: Stored = NOT_READ
 ) -> Status:
     """Build the status of a cluster, without the usage of its processes; see `measure`.
 
     Args:
         supervisor: None if the cluster is stopped.
-        job_queues: None if they are not known.
     """
     processes = supervisor.processes if supervisor is not None else []
     leader, term = find_leader(spec, replies.nodes)
@@ -96,7 +109,7 @@ def describe(
         queued=router.queued,
         tasks_per_s=router.tasks_per_s,
         router=replies.router,
-        job_queues=job_queues,
+        job_queues=stored.job_queues,
         directory=spec.directory,
         ephemeral=spec.ephemeral,
         verified=compare_digests(replies.nodes),
@@ -106,6 +119,8 @@ def describe(
         status.change = supervisor.change
         status.job_runners = supervisor.job_runners
         status.deployments_ignored = supervisor.deployments_ignored
+        status.services = describe_services(supervisor.job_runners, stored.services)
+        status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
     judge(status, config.command(Path(spec.directory), "zcluster"))
     return status
 

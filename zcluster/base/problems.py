@@ -131,6 +131,11 @@ PROBLEMS: Final = {
     "job_runner_crashing": "the job runner of {module} keeps crashing",
     "job_runner_paused": "the job runner {nodes} is paused",
     "job_deployments_ignored": "no job runner was started",
+    "service_down": "the service {service} is down",
+    "service_failing": "the replicas of the service {service} fail",
+    "consumer_down": "the consumer {consumer} is down",
+    "consumer_failing": "the consumer {consumer} makes no progress",
+    "consumer_blocked": "the consumer {consumer} is blocked",
 }
 """If a problem has the fact `reason`, it is appended after a colon."""
 
@@ -174,6 +179,7 @@ FIRST: Final = {
     "delete_keys": "delete keys; or, if there is memory for a larger quota: {command} down, then: ",
     "trim_streams": "trim or delete streams, or raise the setting streams_bytes_max; list them: ",
     "mend_policy": "correct the balancing policy (see {command} logs router), then: ",
+    "mend_consumer": "correct the consumer, or give it dead_letters=, and deploy it again; see the blocked groups: ",
     "upgrade": "upgrade zcluster, then: ",
     "restore_accept_quorum": "set accept_quorum back in {directory}/cluster.json, then: ",
     "check_disk": "check the disk of {directory} (is it full?), then: ",

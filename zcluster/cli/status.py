@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,17 +25,27 @@ from zcluster.cli.main import verb
 from zcluster.status.plain import plain
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, count_text, plain_table, plural, size_text, width
+from zcluster.text.formatting import (
+    age_text,
+    count_text,
+    nanoseconds_text,
+    plain_table,
+    plural,
+    shorten,
+    size_text,
+    width,
+)
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
     from rich.text import Text
 
     from zcluster.admin.cluster import Cluster
-    from zcluster.status.records import NodeStatus, Status
+    from zcluster.status.records import ConsumerStatus, NodeStatus, ServiceStatus, Status
 
 WATCH_S: Final = 0.5
 PIPE_COLUMNS: Final = 1000
+NAME_CHARACTERS_MAX: Final = 50
 
 
 @verb("status")
@@ -43,7 +53,7 @@ PIPE_COLUMNS: Final = 1000
 @pass_app
 @click.pass_context
 def status(ctx: click.Context, app: App, watch: bool) -> None:
-    """Show the state of a cluster and of every node.
+    """Show the state of a cluster, of every node, and of the deployed services and consumers.
 
     Exits 0 when healthy, 3 when stopped, 4 when degraded (also when data is lost or refused), 5 without a quorum.
     """
@@ -153,6 +163,11 @@ _PROBLEMS: Final = {
     "segments_damaged": "Repair",
     "segments_unwritten": "Disk",
     "disk_low": "Disk",
+    "service_down": "Service",
+    "service_failing": "Service",
+    "consumer_down": "Consumer",
+    "consumer_failing": "Consumer",
+    "consumer_blocked": "Consumer",
 }
 """Problems that the table does not show, and their labels."""
 _EXPENDABLE: Final = ("CKPT", "RSS", "CPU", "DISK", "APPLIED", "TERM", "LAG", "PID")
@@ -232,6 +247,7 @@ def footer(status: Status, command: str) -> list[str]:
         lines.append("Router: ✗ restarting")
     lines += _actor_summary(status)
     lines += _job_summary(status)
+    lines += _service_table(status.services) + _consumer_table(status.consumers)
     lines += job_lines(status)
     lines += quorum_lines(status)
     lines += network_lines(status)
@@ -264,6 +280,48 @@ def _job_summary(status: Status) -> list[str]:
     counts = [f"{sum(queue.counts[state] for queue in queues):,} {state}" for state in ("waiting", "running", "failed")]
     runners = {runner.id for queue in queues for runner in queue.runners}
     return ["Jobs: " + " · ".join([*counts, plural(len(runners), "job runner")])]
+
+
+def _service_table(services: Sequence[ServiceStatus]) -> list[str]:
+    rows = [
+        [
+            shorten(service.name, NAME_CHARACTERS_MAX),
+            service.state,
+            _replicas_text(service),
+            count_text(service.calls),
+            *map(_latency_text, (service.latency_p50_seconds, service.latency_p99_seconds)),
+            count_text(service.errors),
+            count_text(service.restarts),
+        ]
+        for service in services
+    ]
+    header = ("SERVICE", "STATE", "REPLICAS", "CALLS", "P50", "P99", "ERRORS", "RESTARTS")
+    return plain_table(header, rows) if rows else []
+
+
+def _replicas_text(service: ServiceStatus) -> str:
+    """Return the replicas that serve and the declared number or range, as in "1/2" or "1/0-4"."""
+    if service.replicas is None:
+        return "-"
+    least, most = service.replicas_min, service.replicas_max
+    return f"{service.replicas}/{most}" if least == most else f"{service.replicas}/{least}-{most}"
+
+
+def _latency_text(seconds: float | None) -> str:
+    return "-" if seconds is None else nanoseconds_text(round(seconds * 1e9))
+
+
+def _consumer_table(consumers: Sequence[ConsumerStatus]) -> list[str]:
+    rows = [
+        [
+            shorten(consumer.name, NAME_CHARACTERS_MAX),
+            consumer.state,
+            f"{consumer.members}/{consumer.members_expected}",
+            *map(count_text, (consumer.lag, consumer.errors, consumer.restarts)),
+        ]
+        for consumer in consumers
+    ]
+    return plain_table(("CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS"), rows) if rows else []
 
 
 def job_lines(status: Status) -> list[str]:

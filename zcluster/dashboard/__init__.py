@@ -1,4 +1,4 @@
-"""The dashboard: a web page with an application's jobs, streams and actors, and with the cluster's nodes and faults.
+"""The dashboard: a web page with an application's services, jobs, streams and actors, and the nodes and their faults.
 
     view      pure: turns a status and events into the data that the page draws
     replay    pure: the recent events, each with the cluster's state after it

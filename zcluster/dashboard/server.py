@@ -54,7 +54,20 @@ EVENTS: Final = 100
 REPLAYED: Final = 300
 BODY_BYTES_MAX: Final = 4096
 IDLE_S: Final = 30.0
-SCRIPTS: Final = ("base", "ring", "tasks", "log", "replay", "controls", "tabs", "jobs", "streams", "actors", "main")
+SCRIPTS: Final = (
+    "base",
+    "ring",
+    "tasks",
+    "log",
+    "replay",
+    "controls",
+    "tabs",
+    "apps",
+    "jobs",
+    "streams",
+    "actors",
+    "main",
+)
 """The page's scripts, in the order in which they need each other."""
 _POLICY: Final = (
     "default-src 'none'; style-src 'nonce-{0}'; script-src 'nonce-{0}'; img-src data:; connect-src 'self'; "

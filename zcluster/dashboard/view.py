@@ -11,7 +11,7 @@ from zcluster.events import Event, is_of_this_boot
 from zcluster.status.network import Network
 from zcluster.status.overview import job_functions
 from zcluster.status.plain import Json, plain
-from zcluster.status.records import ActorStatus, NodeStatus, Status
+from zcluster.status.records import ActorStatus, ConsumerStatus, NodeStatus, ServiceStatus, Status
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import age_text, shorten
@@ -94,13 +94,20 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
         "queued": status.queued,
         "tasks_per_s": status.tasks_per_s,
         "actors": {"total": len(actors), "listed": [_describe_actor(actor) for actor in actors[:ACTORS_LISTED]]},
+        "services": [_escape_texts(service) for service in status.services],
+        "consumers": [_escape_texts(consumer) for consumer in status.consumers],
         "job_queues": plain(status.job_queues),
         "job_functions": plain(job_functions(status.job_queues or ())),
         "job_runners": plain(status.job_runners),
         "streams": max((reply.streams for reply in status.replies.values()), default=0),
-        "problems": [text(problem) for problem in status.problem_details],
+        "problems": [escape(text(problem)) for problem in status.problem_details],
         "fix": [_describe_fix(fix, language.command) for fix in status.fix_details],
     }
+
+
+def _escape_texts(record: ServiceStatus | ConsumerStatus) -> Json:
+    """Convert a record for the page, with the control characters in users' names and errors made visible."""
+    return {name: escape(value) if isinstance(value, str) else value for name, value in plain(record).items()}
 
 
 def _describe_actor(actor: ActorStatus) -> Json:

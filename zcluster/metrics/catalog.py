@@ -85,6 +85,17 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_job_schedules_held": Metric(GAUGE, "Schedules that an unfinished job holds up", ("queue",)),
     "zcluster_job_runners": Metric(GAUGE, "Live job runners that serve the queue", ("queue",)),
     "zcluster_job_deployment_up": Metric(GAUGE, "Whether the job runner of a deployed module runs", ("module",)),
+    # -- services and consumers
+    "zcluster_service_up": Metric(GAUGE, "Whether the service has no problem", ("service",)),
+    "zcluster_service_replicas": Metric(GAUGE, "Replicas that serve", ("service",)),
+    "zcluster_service_load": Metric(GAUGE, "Unanswered calls", ("service",)),
+    "zcluster_service_calls": Metric(COUNTER, "Finished calls", ("service",)),
+    "zcluster_service_errors": Metric(COUNTER, "Calls that failed", ("service",)),
+    "zcluster_service_call_seconds": Metric(HISTOGRAM, "Time of calls in the replica", ("service",)),
+    "zcluster_service_restarts": Metric(COUNTER, "Replicas that died or failed to start", ("service",)),
+    "zcluster_consumer_up": Metric(GAUGE, "Whether the deployed consumer has no problem", ("stream", "group")),
+    "zcluster_consumer_errors": Metric(COUNTER, "Batches that were not committed", ("stream", "group")),
+    "zcluster_consumer_restarts": Metric(COUNTER, "Members replaced after a crash", ("stream", "group")),
     # -- streams
     "zcluster_streams_bytes": Metric(GAUGE, "Size of all streams, as counted against their limit", ("node",)),
     "zcluster_streams_limit_bytes": Metric(GAUGE, "Size of all streams beyond which appends are refused", ("node",)),

@@ -81,6 +81,7 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
     if router is not None:
         yield from _of_tasks(router)
     yield from _of_jobs(status)
+    yield from _of_apps(status)
     if status.leader and any(reply.streams for reply in status.replies.values()):
         yield from _of_streams(spec)
     yield from _of_processes(spec, status)
@@ -207,6 +208,30 @@ def _job_durations(counts: list[int], seconds: float) -> Durations:
 
 def _age(since: float | None) -> float:
     return max(0.0, time.time() - since) if since else 0.0
+
+
+def _of_apps(status: Status) -> Iterator[Sample]:
+    """Yield the samples of services and consumers. A consumer's lag is that of its group; see `_of_streams`."""
+    for service in status.services:
+        if service.state == "unknown":
+            continue
+        values: dict[str, float | Durations | None] = {
+            "up": int(service.problem is None),
+            "replicas": service.replicas or 0,
+            "load": service.load,
+            "calls": service.calls,
+            "errors": service.errors,
+            "call_seconds": service.latency,
+            "restarts": service.restarts,
+        }
+        for metric, value in values.items():
+            if value is not None:
+                yield Sample(f"zcluster_service_{metric}", (escape(service.name),), value)
+    for consumer in status.consumers:
+        labels = (consumer.stream, consumer.group)
+        yield Sample("zcluster_consumer_up", labels, int(consumer.problem is None))
+        yield Sample("zcluster_consumer_errors", labels, consumer.errors)
+        yield Sample("zcluster_consumer_restarts", labels, consumer.restarts)
 
 
 def _of_streams(spec: ClusterSpec) -> Iterator[Sample]:

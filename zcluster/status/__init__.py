@@ -7,6 +7,8 @@
     records       `Status` and its parts
     inspection    the results of `inspect` and `verify`
     job_problems  why jobs do not run
+    apps          the state of each deployed service and consumer
+    app_problems  why services and consumers do not run
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster

@@ -23,17 +23,11 @@ FUNCTIONS_MAX: Final = 5
 
 def explain_jobs(
     runners: Sequence[JobRunner], queues: Sequence[QueueInfo], deployments_ignored: str | None
-) -> tuple[list[Problem], list[Fix]]:
-    """Return the problems of a status's `job_runners` and `job_queues`, and their fixes without duplicates."""
-    problems: list[Problem] = []
-    fixes: list[Fix] = []
-    findings = (*_of_runners(runners, deployments_ignored), *_of_queues(runners, queues), *_of_controls(queues))
-    for problem, remedies in findings:
-        problems.append(problem)
-        for fix in remedies:
-            if fix not in fixes:
-                fixes.append(fix)
-    return problems, fixes
+) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Yield each problem of the job runners and the queues, with its fixes."""
+    yield from _of_runners(runners, deployments_ignored)
+    yield from _of_queues(runners, queues)
+    yield from _of_controls(queues)
 
 
 def _of_runners(runners: Sequence[JobRunner], deployments_ignored: str | None) -> Iterator[tuple[Problem, list[Fix]]]:

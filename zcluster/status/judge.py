@@ -11,6 +11,7 @@ from typing import Final
 
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Facts, Fix, Problem, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
+from zcluster.status.app_problems import explain_apps
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
@@ -99,9 +100,22 @@ def _explain(status: Status) -> Findings:
         _explain_processes(status),
         _explain_data(status),
         _explain_balance(status),
-        explain_jobs(status.job_runners, status.job_queues or (), status.deployments_ignored),
+        explain_deployments(status),
     )
     return [problem for problems, _ in parts for problem in problems], [fix for _, fixes in parts for fix in fixes]
+
+
+def explain_deployments(status: Status) -> Findings:
+    """Return the problems of jobs, services and consumers, and their fixes without duplicates."""
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    of_jobs = explain_jobs(status.job_runners, status.job_queues or (), status.deployments_ignored)
+    for problem, remedies in (*of_jobs, *explain_apps(status.services, status.consumers)):
+        problems.append(problem)
+        for fix in remedies:
+            if fix not in fixes:
+                fixes.append(fix)
+    return problems, fixes
 
 
 # -- the processes ----------------------------------------------------------------------------------------------------

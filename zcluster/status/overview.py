@@ -1,4 +1,4 @@
-"""Read the jobs, streams and actors of a running cluster, for the status, the commands, the dashboard and the metrics.
+"""Read the jobs, streams, services and actors of a running cluster, for the status and the other tools.
 
 Nothing here imports a user's code, joins a group or changes the store.
 """
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.jobs.info import FunctionInfo, JobInfo, QueueInfo, StoredScheduleInfo
     from zcluster.jobs.records import State
+    from zcluster.services.overview import ServiceInfo
     from zcluster.streams.records import StreamInfo
 
 JOB_STATES: Final[tuple[State, ...]] = ("waiting", "running", "done", "failed", "cancelled")
@@ -93,8 +94,15 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
     from zcluster.streams.groups.admin import all_groups
 
     infos = client.streams(timeout=timeout)
-    groups = run(client.kv, all_groups(infos)) if infos else {}
+    groups = run(client.kv, all_groups(infos), time.monotonic() + timeout) if infos else {}
     return [StreamStatus(info=info, records=info.end - info.first, groups=groups.get(info.name, [])) for info in infos]
+
+
+def services(client: Client, timeout: float) -> list[ServiceInfo]:
+    """Describe each service whose job runner lives."""
+    from zcluster.services.overview import describe_services
+
+    return describe_services(client.kv, timeout)
 
 
 def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:

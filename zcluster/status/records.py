@@ -10,7 +10,7 @@ from zcluster.base.problems import ClusterStatus, Fix, Problem
 from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
-from zcluster.status.replies import Change, JobRunner, NodeReply, RouterReply
+from zcluster.status.replies import Change, Durations, JobRunner, NodeReply, RouterReply
 
 if TYPE_CHECKING:
     from zcluster.jobs.info import QueueInfo
@@ -159,6 +159,59 @@ class StreamStatus(Record, kw_only=True):
     groups: list[GroupInfo]
 
 
+class ServiceStatus(Struct, kw_only=True):
+    """A service. Its figures count from the start of its job runner, and are None while it is down or unknown.
+
+    Attributes:
+        state: "running"; "idle" (it has no replica, and needs none); "starting"; "failing" or "down", for the reason
+            `problem`; or "unknown" (the store does not answer).
+        replicas: those that serve.
+        load: the unanswered calls.
+        latency: the calls' time in the replica. Each percentile is the upper bound of its bucket.
+    """
+
+    name: str
+    module: str
+    state: str
+    problem: str | None = None
+    replicas: int | None = None
+    replicas_starting: int | None = None
+    replicas_min: int | None = None
+    replicas_max: int | None = None
+    pids: list[int] = []
+    load: int | None = None
+    calls: int | None = None
+    errors: int | None = None
+    restarts: int | None = None
+    latency_p50_seconds: float | None = None
+    latency_p99_seconds: float | None = None
+    latency: Durations | None = None
+
+
+class ConsumerStatus(Struct, kw_only=True):
+    """A deployed consumer. Its figures count from the start of its job runner.
+
+    Attributes:
+        name: "STREAM/GROUP".
+        state: "running" or "starting"; or "failing", "blocked" or "down", for the reason `problem`.
+        lag: the records that its group has not committed; None if the store does not answer or lacks the group.
+        errors: the batches that were not committed.
+    """
+
+    name: str
+    stream: str
+    group: str
+    function: str
+    module: str
+    state: str
+    problem: str | None = None
+    members: int
+    members_expected: int
+    lag: int | None
+    errors: int
+    restarts: int
+
+
 class Status(Struct, kw_only=True):
     """A cluster at one moment. `judge.judge` sets `state`, `quorum`, `electable`, and the problems and fixes.
 
@@ -201,6 +254,8 @@ class Status(Struct, kw_only=True):
     job_queues: list[QueueInfo] | None = None
     job_runners: list[JobRunner] = []
     deployments_ignored: str | None = None
+    services: list[ServiceStatus] = []
+    consumers: list[ConsumerStatus] = []
     supervisor: SupervisorStatus | None = None
     directory: str
     ephemeral: bool = False

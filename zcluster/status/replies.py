@@ -12,6 +12,7 @@ from typing import Any
 from msgspec import UNSET, Struct, UnsetType
 
 from zcluster.status.plain import Reply
+from zcluster.system.deployments import ConsumerReport
 from zcluster.tasks.failures import FailureGroup
 
 
@@ -65,6 +66,8 @@ class JobRunner(Reply, kw_only=True):
     quick_deaths: int = 0
     exit: str | None = None
     error: str | None = None
+    services: list[str] = []
+    consumers: list[ConsumerReport] = []
 
 
 class Change(Reply, kw_only=True):

@@ -18,7 +18,7 @@ from zcluster.jobs import records
 from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
 from zcluster.metrics import collect
 from zcluster.status import overview
-from zcluster.status.job_problems import explain_jobs
+from zcluster.status.judge import explain_deployments
 from zcluster.status.records import Status
 
 KEYS = QueueKeys("mail")
@@ -51,7 +51,7 @@ def status_of(stored: dict[str, msgspec.Struct]) -> Status:
 
 
 def advice(stored: dict[str, msgspec.Struct]) -> list[str]:
-    problems, fixes = explain_jobs([], status_of(stored).job_queues, None)
+    problems, fixes = explain_deployments(status_of(stored))
     return [*map(text, problems), *map(text, fixes)]
 
 

@@ -13,12 +13,8 @@ PAGE = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
 
 
 def test_page_tells_of_every_metric() -> None:
-    told = re.findall(r"^\| `(zcluster_\w+)` \| (\w+) \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)
-    there_are = [
-        (name if metric.kind == HISTOGRAM else sample_names(name)[0], metric.kind, metric.labels, metric.help)
-        for name, metric in METRICS.items()
-    ]
-    assert [(name, kind, tuple(re.findall(r"`(\w+)`", labels)), text) for name, kind, labels, text in told] == there_are
+    told = re.findall(r"^\| `(zcluster_\w+)(?:\{(.*)\})?` \| (.+) \|$", PAGE, re.MULTILINE)
+    assert told == [(sample_names(name)[0], ",".join(metric.labels), metric.help) for name, metric in METRICS.items()]
 
 
 def test_board_is_what_its_program_makes_and_asks_for_metrics_that_exist() -> None:

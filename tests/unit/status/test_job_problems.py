@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.unit.cli.conftest import a_status
 from zcluster.base.problems import text
 from zcluster.jobs.info import QueueInfo, RunnerInfo
-from zcluster.status.job_problems import explain_jobs
+from zcluster.status.judge import explain_deployments
 from zcluster.status.replies import JobRunner
 
 
@@ -34,7 +35,7 @@ def runner(state: str, **fields: Any) -> JobRunner:
 
 
 def explained(*queues: QueueInfo, runners: tuple[JobRunner, ...] = ()) -> tuple[list[str], list[str]]:
-    problems, fixes = explain_jobs(runners, queues, None)
+    problems, fixes = explain_deployments(a_status(job_runners=runners, job_queues=queues))
     return [problem.code for problem in problems], [text(fix) for fix in fixes]
 
 

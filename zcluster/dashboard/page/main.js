@@ -70,6 +70,7 @@ function draw() {
     drawButtons();
   } else {
     $("no-application").hidden = !state.cluster || !state.job_queues || hasApplication();
+    drawApps();
     drawJobs();
     drawStreams();
     drawActors();

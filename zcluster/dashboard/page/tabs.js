@@ -3,7 +3,7 @@
 const TABS = ["application", "cluster"];
 let openTab = null;  // null until the first answer has shown whether there is an application
 
-const hasApplication = () => Boolean(state.job_runners?.length || state.job_queues?.length || state.streams || state.actors?.total);
+const hasApplication = () => Boolean(state.job_runners?.length || state.services?.length || state.job_queues?.length || state.streams || state.actors?.total);
 
 function showTab(name) {
   openTab = name;

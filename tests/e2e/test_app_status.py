@@ -1,0 +1,82 @@
+"""A deployed service and consumer as `status`, the metrics and the dashboard's page show them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import chdir
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zcluster
+from tests.e2e.browser import needs_browser, open_browser
+from tests.polling import Polling, until
+from zcluster.admin.deploy import deploy
+from zcluster.cli.history import sentence
+from zcluster.dashboard.server import Dashboard
+from zcluster.dashboard.view import Language
+from zcluster.metrics.serve import samples
+
+pytestmark = pytest.mark.slow
+
+MARKUP = "<img src=x onerror=document.title=1>"
+MODULE = f"""
+import zcluster
+
+@zcluster.service()
+class Divider:
+    def invert(self, number):
+        return 1 / number
+
+@zcluster.consumer("orders", group="billing", attempts=1)
+def bill(batch):
+    raise ValueError({MARKUP!r})
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zcluster.LocalCluster]:
+    """The service has answered three calls, of which one failed, and a record blocks the consumer."""
+    directory = tmp_path_factory.mktemp("app")
+    (directory / "watched_app.py").write_text(MODULE)
+    with zcluster.LocalCluster(nodes=1, workers=1) as made, made.connect() as client:
+        with chdir(directory):
+            deploy(made, "watched_app")
+        for number in (1, 2, 0):
+            client.service("Divider").invert(number).exception(60)
+        client.stream("orders").append(b"order")
+        yield made
+
+
+def is_counted(status: dict[str, Any]) -> bool:
+    return (status["services"][0]["calls"], status["consumers"][0]["state"]) == (3, "blocked")
+
+
+def test_status_and_metrics_show_a_service_and_a_blocked_consumer(cluster: zcluster.LocalCluster) -> None:
+    polling = Polling(60)
+    while not is_counted(status := cluster.status()):
+        polling.pause()
+    (service,), (consumer,) = status["services"], status["consumers"]
+    assert (service["name"], service["replicas"], service["errors"], consumer["lag"]) == ("Divider", 1, 1, 1)
+    assert service["latency_p50_seconds"] > 0
+    assert "consumer_blocked" in [problem["code"] for problem in status["problem_details"]]
+    expected = {"zcluster_service_calls_total": 3, "zcluster_group_lag": 1, "zcluster_consumer_up": 0}
+    until(lambda: expected.items() <= {one["name"]: one["value"] for one in samples(cluster)}.items())
+
+
+@needs_browser
+def test_the_page_shows_them_and_an_error_stays_text(cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
+    with Dashboard(cluster, Language("zcluster", sentence)) as server, open_browser(tmp_path) as page:
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+        thread.start()
+        try:
+            page.driver.get(server.url)
+            page.wait(lambda: MARKUP in page.text("#consumers"), "the blocking record's error")
+            cells = "[...document.querySelectorAll('#services td')].slice(0, 3).map(cell => cell.textContent)"
+            page.wait(lambda: page.ask(cells) == ["running", "1 of 1", "3"], "the service's row")
+            assert (page.ask("document.images.length"), page.complaints()) == (0, [])
+        finally:
+            server.shutdown()
+            thread.join()

@@ -1,0 +1,134 @@
+"""Deployed services and consumers in the status, its text, the metrics and the dashboard's data."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from tests.unit.cli.conftest import a_status
+from zcluster.admin import operations
+from zcluster.cli.status import status_text
+from zcluster.dashboard import view
+from zcluster.metrics.collect import _of_apps, families
+from zcluster.services import records
+from zcluster.services.overview import ServiceInfo
+from zcluster.status.apps import describe_consumers, describe_services
+from zcluster.status.judge import explain_deployments
+from zcluster.status.records import Status, StreamStatus
+from zcluster.status.replies import JobRunner
+from zcluster.streams.groups.info import Blocked, GroupInfo
+from zcluster.streams.records import StreamInfo
+
+SERVICE = ServiceInfo(
+    name="Model",
+    module="shop",
+    replicas=2,
+    starting=0,
+    replicas_min=2,
+    replicas_max=2,
+    pids=(7, 8),
+    load=3,
+    calls=1200,
+    errors=4,
+    restarts=1,
+    latency_p50_s=0.005,
+    latency_p99_s=0.25,
+    latency_counts=(1200,) + (0,) * len(records.LATENCY_MS),
+    latency_sum_ns=10**9,
+    problem="",
+)
+CONSUMER = {"stream": "orders", "group": "billing", "function": "shop:bill", "members": 2, "running": 2, "failures": 5}
+GROUP = GroupInfo("billing", "orders", lag=70, offset=30, members=[], partitions=[], blocked=[], compacted=False)
+
+
+def status_of(
+    service: ServiceInfo | None = SERVICE, group: GroupInfo = GROUP, *, quorum: bool = True, **runner: Any
+) -> Status:
+    declared = {"services": ["Model"], "consumers": [CONSUMER]}
+    runners = [
+        JobRunner.read({"name": "jobs.1", "module": "shop", "deployed": True, "state": "running"} | declared | runner)
+    ]
+    infos = [service] if service else []
+    streams = [StreamStatus(info=StreamInfo("orders"), records=100, groups=[group])]
+    status = a_status(
+        job_runners=runners,
+        services=describe_services(runners, infos if quorum else None),
+        consumers=describe_consumers(runners, streams if quorum else None),
+    )
+    status.problem_details, status.fix_details = explain_deployments(status)
+    return status
+
+
+def samples_of(status: Status) -> dict[str, float]:
+    return {sample.name: sample.value for family in families("c", _of_apps(status)) for sample in family.samples}
+
+
+def test_the_status_looks_for_services_where_they_are_stored() -> None:
+    assert operations.SERVICES_PREFIX == records.ROOT
+
+
+def test_tables_and_metrics_show_the_same_figures() -> None:
+    status = status_of()
+    assert [line.split() for line in status_text(status).splitlines()[-4:]] == [
+        ["SERVICE", "STATE", "REPLICAS", "CALLS", "P50", "P99", "ERRORS", "RESTARTS"],
+        ["Model", "running", "2/2", "1,200", "5ms", "250ms", "4", "1"],
+        ["CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS"],
+        ["orders/billing", "running", "2/2", "70", "5", "0"],
+    ]
+    expected = {
+        "up": 1,
+        "replicas": 2,
+        "calls_total": 1200,
+        "errors_total": 4,
+        "restarts_total": 1,
+        "call_seconds_sum": 1,
+    }
+    assert {name: samples_of(status)[f"zcluster_service_{name}"] for name in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "states", "codes"),
+    [
+        ({"service": replace(SERVICE, replicas=0, replicas_min=0)}, ("idle", "running"), []),
+        ({"service": replace(SERVICE, replicas=0, starting=2)}, ("starting", "running"), []),
+        ({"service": replace(SERVICE, problem="OSError")}, ("failing", "running"), ["service_failing"]),
+        ({"service": None}, ("down", "running"), ["service_down"]),
+        ({"quorum": False}, ("unknown", "running"), []),
+        ({"consumers": [CONSUMER | {"problem": "it hangs"}]}, ("running", "failing"), ["consumer_failing"]),
+        ({"group": GROUP._replace(blocked=[Blocked(0, 30, 3, "no")])}, ("running", "blocked"), ["consumer_blocked"]),
+        ({"state": "failed"}, ("down", "down"), ["job_runner_failed", "service_down", "consumer_down"]),
+        ({"paused": True}, ("down", "down"), ["job_runner_paused", "service_down", "consumer_down"]),
+    ],
+)
+def test_one_that_cannot_run_is_a_problem(changes: dict[str, Any], states: tuple[str, str], codes: list[str]) -> None:
+    status = status_of(**changes)
+    assert (status.services[0].state, status.consumers[0].state) == states
+    assert [problem.code for problem in status.problem_details] == codes
+    samples, lines = samples_of(status), status_text(status).splitlines()
+    for kind in ("service", "consumer"):
+        has_problem = any(code.startswith(kind) for code in codes)
+        assert (samples.get(f"zcluster_{kind}_up") == 0) == has_problem
+        assert any(line.startswith(f"{kind.title()}: ") for line in lines) == has_problem
+
+
+def test_without_a_quorum_no_figure_is_made_up() -> None:
+    status = status_of(quorum=False)
+    assert (status.services[0].replicas, status.services[0].calls, status.consumers[0].lag) == (None, None, None)
+    assert not any(name.startswith("zcluster_service") for name in samples_of(status))
+
+
+def test_a_retiring_job_runner_declares_nothing() -> None:
+    status = status_of(None, deployed=False, state="retiring")
+    assert (status.services, status.consumers, status.problem_details) == ([], [], [])
+
+
+def test_control_characters_in_names_and_errors_are_escaped() -> None:
+    evil = "a\x1b[2J\n\u202eb"
+    status = status_of(replace(SERVICE, name=evil, problem=evil), GROUP._replace(blocked=[Blocked(0, 1, 3, evil)]))
+    page = view.describe(status, view.Language("zcluster", lambda *_: ""))
+    shown = json.dumps([page[part] for part in ("services", "consumers", "problems")], ensure_ascii=False)
+    assert "\u202e" not in shown + status_text(status)
+    assert "\x1b" not in status_text(status)
