@@ -229,7 +229,7 @@ class Pickler(pickle.Pickler):
         lenient: replace what cannot be pickled by a placeholder that raises when it is used.
         bytes_max: raise TooBig as soon as the pickle is longer.
         inheritance: finds the objects that the receiver has from a fork.
-        find_name: returns the global by which to refer to an object, in place of a look-up in `names`.
+        find_name: returns the global by which to refer to an object, in place of `name_of`.
         tokens: the tokens of the objects that several globals contain, by `id`; see `globals.aliases`.
         override: returns each object's reduction in place of `reduce`, which it may call.
 
@@ -272,13 +272,14 @@ class Pickler(pickle.Pickler):
         self._root = root
         self._lenient = lenient
         self._inheritance = inheritance
-        self._find_name = find_name
         self._tokens = tokens
         self._override = override
         self._numbered: list[type] = []  # the classes that were written as numbers because of `receiver_has`
         self._inside: set[int] = set()  # the classes that were written by value
         self._hooked: dict[type, bool] = {}
         self._tagged: Any = None
+        if find_name is not None:
+            self.name_of = find_name  # type: ignore[method-assign, assignment]
 
     def dumps(self, value: Any) -> bytes:
         """Return the value's pickle. Raises: any error of pickling; TooBig."""
@@ -339,8 +340,6 @@ class Pickler(pickle.Pickler):
 
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the global by which to refer to the value, or None if the value itself must be written."""
-        if self._find_name is not None:
-            return self._find_name(value)
         name = self._names.get(id(value))
         if name is None or globals_of(name.module).get(name.variable) is not value:
             return None
