@@ -132,7 +132,7 @@ PROBLEMS: Final = {
     "job_runner_paused": "the job runner {nodes} is paused",
     "job_deployments_ignored": "no job runner was started",
     "service_down": "the service {service} is down",
-    "service_failing": "the replicas of the service {service} fail",
+    "service_failing": "the service {service} is failing",
     "consumer_down": "the consumer {consumer} is down",
     "consumer_failing": "the consumer {consumer} makes no progress",
     "consumer_blocked": "the consumer {consumer} is blocked",

@@ -24,9 +24,9 @@ def describe_services(runners: Sequence[JobRunner], infos: Sequence[ServiceInfo]
         for name in runner.services if runner.deployed else ():
             module, why = runner.module or "", _why_down(runner)
             if why or (name not in services and infos is not None):
-                problem = why or "its job runner has not announced it"
+                problem = why or f"its job runner {'is paused' if runner.paused else 'has not announced it'}"
                 services[name] = ServiceStatus(name=name, module=module, state="down", problem=problem)
-            elif infos is None:
+            elif infos is None or runner.paused:  # the replicas go on, but their figures stand still
                 services[name] = ServiceStatus(name=name, module=module, state="unknown")
     return [services[name] for name in sorted(services)]
 
@@ -75,7 +75,7 @@ def _describe_consumer(runner: JobRunner, report: ConsumerReport, group: GroupIn
     elif group is not None and group.blocked:
         state, problem = "blocked", f"the record at offset {group.blocked[0].offset} fails: {group.blocked[0].error}"
     else:
-        state = "running" if report.running else "starting"
+        state = "unknown" if runner.paused else "running" if report.running else "starting"
     return ConsumerStatus(
         name=report.name,
         stream=report.stream,
@@ -94,6 +94,4 @@ def _describe_consumer(runner: JobRunner, report: ConsumerReport, group: GroupIn
 
 def _why_down(runner: JobRunner) -> str:
     """Return why a job runner cannot keep its services and consumers alive, or "" if it can."""
-    if runner.paused:
-        return "its job runner is paused"
     return {"failed": "its job runner cannot start", "starting": "its job runner is starting"}.get(runner.state, "")

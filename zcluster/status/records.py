@@ -164,7 +164,7 @@ class ServiceStatus(Struct, kw_only=True):
 
     Attributes:
         state: "running"; "idle" (it has no replica, and needs none); "starting"; "failing" or "down", for the reason
-            `problem`; or "unknown" (the store does not answer).
+            `problem`; or "unknown" (the store does not answer, or its job runner is paused).
         replicas: those that serve.
         load: the unanswered calls.
         latency: the calls' time in the replica. Each percentile is the upper bound of its bucket.
@@ -193,7 +193,8 @@ class ConsumerStatus(Struct, kw_only=True):
 
     Attributes:
         name: "STREAM/GROUP".
-        state: "running" or "starting"; or "failing", "blocked" or "down", for the reason `problem`.
+        state: "running" or "starting"; "failing", "blocked" or "down", for the reason `problem`; or "unknown" (its job
+            runner is paused).
         lag: the records that its group has not committed; None if the store does not answer or lacks the group.
         errors: the batches that were not committed.
     """

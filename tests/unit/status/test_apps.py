@@ -100,7 +100,8 @@ def test_tables_and_metrics_show_the_same_figures() -> None:
         ({"consumers": [CONSUMER | {"problem": "it hangs"}]}, ("running", "failing"), ["consumer_failing"]),
         ({"group": GROUP._replace(blocked=[Blocked(0, 30, 3, "no")])}, ("running", "blocked"), ["consumer_blocked"]),
         ({"state": "failed"}, ("down", "down"), ["job_runner_failed", "service_down", "consumer_down"]),
-        ({"paused": True}, ("down", "down"), ["job_runner_paused", "service_down", "consumer_down"]),
+        ({"paused": True}, ("unknown", "unknown"), ["job_runner_paused"]),
+        ({"paused": True, "service": None}, ("down", "unknown"), ["job_runner_paused", "service_down"]),
     ],
 )
 def test_one_that_cannot_run_is_a_problem(changes: dict[str, Any], states: tuple[str, str], codes: list[str]) -> None:
