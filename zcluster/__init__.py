@@ -80,6 +80,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
+    from zcluster.version import __version__
 
 __all__ = [
     "ActorDied",
@@ -149,8 +150,6 @@ __all__ = [
     "worker_number",
 ]
 
-__version__ = "0.1.0"
-
 _MODULES = {
     "ActorFuture": "zcluster.actors.backend",
     "ActorHandle": "zcluster.actors.handle",
@@ -165,6 +164,7 @@ _MODULES = {
     "ServiceHandle": "zcluster.services.handle",
     "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.machines.kv.operations",
+    "__version__": "zcluster.version",
     "batched": "zcluster.services.batching",
     "apps": "zcluster.apps",
     "bounded": "zcluster.client.kv.blocking",

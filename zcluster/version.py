@@ -1,0 +1,72 @@
+"""The version, which grows with each commit: `0.1.20261226.152716+g824d0975` is a commit's time in UTC, and its hash.
+
+A count of commits would not do, because a shallow clone has only the last one. The first of these sources decides:
+
+    a wheel or an sdist    the build has written `_BUILT` (versioningit; see pyproject.toml)
+    a `git archive`        git has written `_ARCHIVED` (see .gitattributes)
+    a clone                git is asked, so `git pull` needs no new installation. Uncommitted changes do not count
+    any other copy         `UNKNOWN`
+
+The build imports this module, so it may import only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+_SERIES = "0.1"
+UNKNOWN = f"{_SERIES}.0"
+_BUILT = ""
+_ARCHIVED = "$Format:%ct %H$"
+
+
+def read() -> str:
+    """Return the version of the code that is installed now. `zcluster.__version__` keeps the first answer."""
+    if _BUILT:
+        return _BUILT
+    commit = _ask_git() if _ARCHIVED.startswith("$") else _ARCHIVED
+    if not commit:
+        return UNKNOWN
+    seconds, commit_hash = commit.split()
+    day, time_of_day = time.strftime("%Y%m%d %H%M%S", time.gmtime(int(seconds))).split()
+    return f"{_SERIES}.{day}.{int(time_of_day)}+g{commit_hash[:8]}"
+
+
+def is_older(one: str, other: str) -> bool:
+    """Whether one version is of an earlier time than another.
+
+    >>> is_older("0.1.20261226.95959+gffffffff", "0.1.20261226.100000+g00000000")
+    True
+    """
+    return _numbers(one) < _numbers(other)
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in version.partition("+")[0].split(".") if part.isdecimal()]
+
+
+def _ask_git() -> str:
+    """Return the time and the hash of this clone's commit; nothing if this is no clone or git cannot tell."""
+    root = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
+    if not all(os.path.exists(f"{root}/{name}") for name in (".git", "bin/zcluster")):
+        return ""
+    import subprocess
+
+    # With --git-dir, git also reads a clone of another user. A hook's variables would lead to another repository.
+    command = ["git", f"--git-dir={root}/.git", "rev-list", "--max-count=1", "--timestamp", "HEAD", "--"]
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
+    try:
+        return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+
+
+def describe_for_build(**_: object) -> object:
+    """Give the version to versioningit, whose own step for git needs tags and the whole history."""
+    from versioningit import VCSDescription
+
+    return VCSDescription(tag=read(), state="exact", branch=None, fields={})
+
+
+__version__ = read()
