@@ -21,6 +21,7 @@ from pathlib import Path
 from verdict import REFERENCES, Outcome, Program, judge
 
 import zcluster
+from zcluster import platform
 
 HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120
@@ -117,12 +118,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("-k", action="append", default=[])
     parser.add_argument("--share", type=int, nargs=2, default=[0, 1], metavar=("INDEX", "COUNT"))
-    parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)) + 1)
+    parser.add_argument("--jobs", type=int, default=platform.allowed_processors() + 1)
     parser.add_argument("--private", action="store_true")
     parser.add_argument("--verbose", action="store_true")
     options = parser.parse_args()
     programs = select(options.k, *options.share)
-    version = f"Python {sys.version_info.major}.{sys.version_info.minor}"
+    version = f"Python {sys.version.split()[0]}{sys.abiflags}"
     began, failed = time.monotonic(), []
     lanes: queue.LifoQueue[Lane] = queue.LifoQueue()
 

@@ -138,7 +138,7 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    assert sorted(others) == ["check-packages", "differential --quick", "docs", "hidden", "test --portable"]
+    assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", "test --portable"]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
@@ -164,6 +164,24 @@ def test_ci_hides_every_optional_program_from_the_newcomers_tests(tmp_path: Path
         for prefix in ([], [ROOT / ".ci" / "without-optional", sys.executable])
     ]
     assert found == ["5\n", "0\n"]
+
+
+def test_each_given_python_is_tried_and_a_missing_micromamba_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    versions = {"new": "3.15.1", "one": "3.12.3", "other": "3.12.3", "free": "3.14.0t", "old": "3.9.18"}
+    for name, version in versions.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
+        (tmp_path / name).chmod(0o755)
+    choose = load_script("differential").choose_pythons
+    monkeypatch.setenv("PATH", str(tmp_path))
+    chosen = choose(["new", "one", "other", "free"], True)
+    assert [python.name for python in chosen] == ["3.12.3", "3.12.3+", "3.14.0t", "3.15.1"]
+    assert "micromamba is not installed" in capsys.readouterr().out
+    shutil.copy(tmp_path / "new", tmp_path / "micromamba")
+    assert [python.name for python in choose(["free"], True)] == ["conda-3.12.3", "3.14.0t", "conda-3.15"]
+    with pytest.raises(SystemExit, match="old is not a Python"):
+        choose(["old"], False)
 
 
 def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) -> None:
