@@ -216,6 +216,15 @@ def test_two_at_once_take_turns(setup: Setup) -> None:
     assert setup.stamp.exists()
 
 
+def test_zcluster_stays_importable_while_a_second_caller_reinstalls_it(setup: Setup) -> None:
+    setup()
+    packages = setup.root / ".venv" / "lib" / "python3.11" / "site-packages"
+    packages.mkdir(parents=True)
+    setup.fails = KeyboardInterrupt()  # in the middle, when the installer's own path file is gone
+    setup("--dev")
+    assert [path.read_text() for path in packages.glob("*.pth")] == [f"{setup.root}\n"]
+
+
 def test_the_output_of_a_failing_step_is_in_the_message(setup: Setup, tmp_path: Path) -> None:
     code = "import sys; sys.stderr.write('ERROR: no luck'); sys.exit(3)"
     lock = os.open(tmp_path, os.O_RDONLY)
