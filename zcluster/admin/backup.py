@@ -83,7 +83,7 @@ def backup(
 
 def _check_free(target: Path, *, force: bool) -> None:
     """Check that a backup may be written at this path. Raises: InvalidInput, Conflict."""
-    backup_file.remove_leftovers(target)
+    backup_file.remove_leftovers(PosixDisk(), target)
     if target.is_dir():
         raise InvalidInput(f"{target} is a directory; name a file")
     if target.exists() and not target.is_file():  # to replace a device by a file would harm the whole machine

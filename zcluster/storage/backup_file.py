@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -108,8 +109,11 @@ def write_backup(
     Returns: the manifest as written.
     Raises: Conflict (there is a file), InvalidInput (cannot be written there), StorageError.
     """
-    temporary = target.with_name(f".{target.name}.{os.getpid()}.tmp")
+    temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
+    lock = None
     try:
+        with suppress(OSError):  # a file system without locks; there `remove_leftovers` cannot lock either
+            lock = disk.lock(temporary.with_suffix(".lock"))
         handle = disk.open(temporary, create=True)
         try:
             disk.truncate(handle, 0)
@@ -137,8 +141,7 @@ def write_backup(
     except OSError as error:
         raise storage_error("write", target, error) from error
     finally:
-        with suppress(OSError):  # as a rule there is none any more
-            disk.unlink(temporary)
+        _discard(disk, temporary, lock)
     return manifest
 
 
@@ -188,14 +191,30 @@ def stream_backup(
     return manifest
 
 
-def remove_leftovers(target: Path) -> None:
-    """Remove temporary files of earlier backups to the same place whose processes were killed."""
-    front, end = f".{target.name}.", ".tmp"
+def remove_leftovers(disk: Disk, target: Path) -> None:
+    """Remove temporary files of earlier backups to the same place whose processes were killed.
+
+    A writer may be in another PID namespace, so its lock decides. The lock has a file of its own, because on SMB it
+    would keep the writer from reading its backup back. Where there is no lock to ask, the pid decides: for a file of an
+    older zcluster, and for a lock file alone, which its writer may be about to lock.
+    """
+    pattern = re.compile(rf"\.{re.escape(target.name)}\.(?P<pid>\d+)(?P<token>-[0-9a-f]{{8}})?\.(?P<kind>tmp|lock)")
     with suppress(OSError):
-        for name in os.listdir(target.parent):
-            pid = name.removeprefix(front).removesuffix(end)
-            if name == f"{front}{pid}{end}" and pid.isdecimal() and platform.life(int(pid)) is platform.Life.DEAD:
-                (target.parent / name).unlink(missing_ok=True)
+        for found in filter(None, map(pattern.fullmatch, disk.listdir(target.parent))):
+            path = target.parent / found[0]
+            has_lock = found["token"] and found["kind"] == "tmp"
+            if has_lock or platform.life(int(found["pid"])) is platform.Life.DEAD:
+                with suppress(Conflict, OSError):
+                    _discard(disk, path.with_suffix(".tmp"), disk.lock(path.with_suffix(".lock")))
+
+
+def _discard(disk: Disk, temporary: Path, lock: int | None) -> None:
+    """Remove a temporary file, if it is still there, and its lock."""
+    for path in (temporary, temporary.with_suffix(".lock")):
+        with suppress(OSError):
+            disk.unlink(path)
+    if lock is not None:
+        disk.close(lock)
 
 
 def _publish(disk: Disk, temporary: Path, target: Path, *, force: bool) -> None:

@@ -12,7 +12,16 @@ from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, SEGMENT, meta, recover
 from zcluster.base.types import HardState
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
-from zcluster.storage.backup_file import HEADER, MAGIC, Manifest, open_backup, stream_backup, write_backup
+from zcluster.platform import Life
+from zcluster.storage.backup_file import (
+    HEADER,
+    MAGIC,
+    Manifest,
+    open_backup,
+    remove_leftovers,
+    stream_backup,
+    write_backup,
+)
 from zcluster.storage.checkpoint import CheckpointReader, CheckpointWriter, read_checkpoint
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.recover import seed_store
@@ -58,6 +67,27 @@ def test_identity_is_read_back_and_private(checkpoint: Path, tmp_path: Path) -> 
         assert list(backup.chunks()) == CHUNKS
     assert stat.S_IMODE(target.stat().st_mode) == 0o600
     assert sorted(os.listdir(tmp_path)) == ["b", "checkpoints"]
+
+
+def test_backup_of_a_process_that_cannot_be_seen_is_no_leftover(
+    checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zcluster.platform.life", lambda pid: Life.DEAD)
+    target = tmp_path / "b"
+    with CheckpointReader(PosixDisk(), checkpoint) as reader:
+        manifest, sweep = manifest_for(reader), lambda *_: remove_leftovers(PosixDisk(), target)
+        write_backup(PosixDisk(), target, manifest, reader, force=False, progress=sweep)
+    assert sorted(os.listdir(tmp_path)) == ["b", "checkpoints"]
+
+
+def test_leftovers_go_even_if_another_process_has_their_pid(tmp_path: Path) -> None:
+    living, dead = os.getpid(), 2**22 + 1
+    kept = [f".b.{living}.tmp", f".c.{dead}.tmp", ".b.notes.tmp"]
+    killed = [f".b.{living}-0123abcd.tmp", f".b.{living}-0123abcd.lock", f".b.{dead}-0123abcd.lock", f".b.{dead}.tmp"]
+    for name in kept + killed:
+        (tmp_path / name).touch()
+    remove_leftovers(PosixDisk(), tmp_path / "b")
+    assert sorted(os.listdir(tmp_path)) == sorted(kept)
 
 
 def test_progress_ends_with_everything(checkpoint: Path, tmp_path: Path) -> None:
