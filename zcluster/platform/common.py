@@ -23,6 +23,8 @@ NO_PROCESS: Final = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
 """What `open_process` says of an id that no process has; the last two, by the kernel's age, where a thread has it."""
 MAY_FORK_AFTER_IMPORTS: Final = sys.platform != "darwin"
 """Apple's frameworks abort in the fork of a process that has used them, and any module may use them."""
+HANG_UP_WAIT_S_MAX: Final[float | None] = 0.2 if sys.platform == "darwin" else None
+"""The longest poll(2) that asks only for POLLHUP. On macOS, once data have come, only the next call sees a hang-up."""
 C_STDOUT: Final = "__stdoutp" if sys.platform == "darwin" else "stdout"
 """The symbol of the C library's standard output."""
 SHARED_MEMORY: Final = "/dev/shm"

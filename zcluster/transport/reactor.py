@@ -28,6 +28,11 @@ class _ForkSafePoller:
         self.register, self.modify, self.unregister = self._poll.register, self._poll.modify, self._poll.unregister
 
     def poll(self, timeout_s: float | None, events_max: int = -1, /) -> list[tuple[int, int]]:
+        while (longest_s := platform.HANG_UP_WAIT_S_MAX) and (timeout_s is None or timeout_s > longest_s):
+            if events := self._poll.poll(longest_s * 1000):
+                return events
+            if timeout_s is not None:
+                timeout_s -= longest_s
         return self._poll.poll(None if timeout_s is None else timeout_s * 1000)
 
     def fileno(self) -> int:

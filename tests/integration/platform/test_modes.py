@@ -18,8 +18,10 @@ import pytest
 
 from tests.skips import linux_only
 from zcluster import platform
+from zcluster.errors import NotSupported
 from zcluster.platform import Life, peers, portable, trials
 from zcluster.transport.liveness import ProcessWatch
+from zcluster.transport.reactor import _ForkSafePoller
 
 WAIT_S = 60
 
@@ -27,6 +29,24 @@ WAIT_S = 60
 @pytest.mark.parametrize("name", trials.TRIALS)
 def test_facility_works(name):
     assert trials.TRIALS[name]()
+
+
+def test_start_time_survives_a_change_of_psutils_private_interface(monkeypatch):
+    changed = Mock(pid=os.getpid(), _proc=None)
+    if sys.platform == "linux":
+        ticks = round(portable.processes._start_seconds(changed) * platform.TICKS_PER_SECOND)
+        assert ticks == platform.read_stat(os.getpid()).start_ticks
+    with monkeypatch.context() as patch, pytest.raises(NotSupported, match="install psutil"):
+        patch.setattr(sys, "platform", "darwin")
+        portable.processes._start_seconds(changed)
+
+
+def test_a_wait_for_a_hang_up_is_repeated_where_the_system_may_miss_it(monkeypatch):
+    monkeypatch.setattr(platform, "HANG_UP_WAIT_S_MAX", 0.5)
+    poller, hung_up = _ForkSafePoller(), [(7, select.POLLHUP)]
+    poller._poll = Mock(**{"poll.side_effect": [[], [], [], [], hung_up]})
+    assert (poller.poll(1.25), poller.poll(None)) == ([], hung_up)
+    assert [call.args[0] for call in poller._poll.poll.call_args_list] == [500, 500, 250, 500, 500]
 
 
 @linux_only("Linux mode beside it")

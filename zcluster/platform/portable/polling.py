@@ -7,7 +7,7 @@ import select
 import sys
 import time
 import weakref
-from _socket import AF_UNIX, SO_RCVBUF, SOCK_DGRAM, SOL_SOCKET, socket  # `socket` is slow to import
+from _socket import AF_UNIX, SO_RCVBUF, SO_SNDBUF, SOCK_DGRAM, SOL_SOCKET, socket  # `socket` is slow to import
 from contextlib import suppress
 from typing import Final
 
@@ -21,7 +21,7 @@ SEND_FLAGS: Final = 0x4000 if sys.platform == "linux" else 0
 CAN_SHUT_DATAGRAMS: Final = False
 """Whether `shutdown` of an unconnected datagram socket wakes its reader and turns its senders away."""
 _GREEN_PAUSE_S_MIN, _GREEN_PAUSE_S_MAX = 0.0005, 0.02
-_RECEIVE_BYTES: Final = 1 << 20
+_DATAGRAM_BUFFER_BYTES: Final = 1 << 20
 _PIPE_BYTES_MAX: Final = 1 << 20
 
 
@@ -186,8 +186,9 @@ def datagram_socket() -> socket:
     """Return a Unix datagram socket that does not block. Raises: OSError."""
     created = socket(AF_UNIX, SOCK_DGRAM)
     created.setblocking(False)
-    with suppress(OSError):  # macOS queues datagrams at the receiver, and by default only 4 KiB of them
-        created.setsockopt(SOL_SOCKET, SO_RCVBUF, _RECEIVE_BYTES)
+    for option in (SO_SNDBUF, SO_RCVBUF):  # by default macOS sends none above 2 KiB, and queues only 4 KiB of them
+        with suppress(OSError):
+            created.setsockopt(SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES)
     return created
 
 

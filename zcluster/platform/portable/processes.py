@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from zcluster.errors import NotSupported
 from zcluster.platform import common
 from zcluster.platform.common import TICKS_PER_SECOND, Life, Stat
 
@@ -33,16 +34,33 @@ def boot_id() -> str:
     return f"{round(psutil.boot_time()):x}"  # a sandbox without that file; its start is a fixed time
 
 
+def _start_seconds(process: Any) -> float:
+    """The kernel's own record of a process's start. Raises: NotSupported, if this psutil does not give it.
+
+    The public `create_time` follows changes of the system's clock, so a living process would seem to be another one.
+    """
+    import psutil
+
+    with suppress(AttributeError, TypeError):  # this is private to psutil, and may change
+        return float(process._proc.create_time(monotonic=True))
+    if sys.platform != "linux":
+        raise NotSupported(f"zcluster cannot identify processes with psutil {psutil.__version__}; install psutil 7.2")
+    while True:  # on Linux the public time is the kernel's plus the time of the boot
+        booted = psutil.boot_time()
+        created = psutil.Process(process.pid).create_time()
+        if psutil.boot_time() == booted:
+            return created - booted
+
+
 def read_stat(pid: int) -> Stat | None:
     """The state of a process; None if none can be seen. Raises: OSError, if the system refuses to tell."""
     import psutil
 
     try:
-        process: Any = psutil.Process(pid)
+        process = psutil.Process(pid)
         with process.oneshot():
             status = process.status()
-            # The public `create_time` follows changes of the system's clock, and a process would seem to be another.
-            start_ticks = round(process._proc.create_time(monotonic=True) * TICKS_PER_SECOND)
+            start_ticks = round(_start_seconds(process) * TICKS_PER_SECOND)
         if sys.platform == "linux" and not psutil.pid_exists(pid):  # a thread's id
             return None
     except psutil.AccessDenied:
