@@ -7,6 +7,7 @@ went unchecked.
 from __future__ import annotations
 
 import os
+import sys
 
 import pytest
 
@@ -15,6 +16,10 @@ from zcluster import platform
 NO_DJANGO = "the Django backend is not tested: Django 6 needs Python 3.12 or newer, and neither PATH nor pyenv has one"
 LINUX_ONLY = "portable mode has no"
 ALLOWED_REASONS = ("ray is not installed", NO_DJANGO, LINUX_ONLY)
+
+
+needs_proc = pytest.mark.skipif(sys.platform != "linux", reason=f"{LINUX_ONLY} /proc on this system")
+"""Marks a test that asks Linux for something that psutil does not tell. It runs in both modes there."""
 
 
 def linux_only(facility: str) -> pytest.MarkDecorator:

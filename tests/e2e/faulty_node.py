@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from zcluster import platform
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.__main__ import main
 from zcluster.storage.disk import PosixDisk
@@ -25,8 +26,12 @@ RUN, NODE = Path(sys.argv[1]) / "run", sys.argv[2]
 real_sync, real_write, real_apply = PosixDisk.fdatasync, PosixDisk.pwritev, ClusterMachine.apply
 
 
+def is_log(handle: int) -> bool:
+    return os.path.realpath(platform.open_file(os.getpid(), handle)).endswith(".wal")
+
+
 def fdatasync(disk: PosixDisk, handle: int) -> None:
-    if os.readlink(f"/proc/self/fd/{handle}").endswith(".wal"):  # a failed checkpoint would not stop the node
+    if is_log(handle):  # a failed checkpoint would not stop the node
         try:
             (RUN / f"{NODE}.eio").unlink()
         except FileNotFoundError:

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 import zcluster
+from tests.skips import needs_proc
 from zcluster.coordination import Lock
 
 pytestmark = pytest.mark.slow
@@ -81,6 +82,7 @@ def test_arguments_token_and_exit_code(cluster: zcluster.LocalCluster, client: z
     assert "Windows line ends" in done.stderr
 
 
+@needs_proc
 def test_environment_descriptors_and_signals_are_the_callers(cluster: zcluster.LocalCluster) -> None:
     probe = [
         "sh",

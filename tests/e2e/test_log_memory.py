@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 import zcluster
+from tests.memory import peak_bytes
 from zcluster.base.types import PAXOS, RAFT
 
 pytestmark = pytest.mark.slow
@@ -33,8 +32,7 @@ def check_peaks(cluster: zcluster.LocalCluster, keys: int) -> None:
     """Wait until all replicas have the same state, and compare the kernel's record of their memory with it."""
     cluster.wait_healthy(PATIENCE_S)
     assert cluster.verify(PATIENCE_S)["equal"]
-    statuses = "".join(Path(f"/proc/{node.pid}/status").read_text() for node in cluster.nodes.values())
-    peaks = [int(kib) * 1024 for kib in re.findall(r"VmHWM:\s+(\d+) kB", statuses)]
+    peaks = [peak_bytes(node.pid) for node in cluster.nodes.values()]
     assert max(peaks) <= 2 * keys * VALUE_BYTES + 150e6
 
 

@@ -24,7 +24,7 @@ import psutil
 import pytest
 
 import zcluster
-from tests.skips import linux_only
+from tests.skips import linux_only, needs_proc
 from zcluster import Executor, LocalCluster, TaskTimeout, WorkerDied
 from zcluster.tasks.client import retirement
 
@@ -377,6 +377,7 @@ def write_shared_memory(name: str, create: bool) -> None:
 
 
 @pytest.mark.parametrize("creator", ["program", "task"])
+@needs_proc
 def test_shared_memory_outlives_the_runner_that_used_it(cluster: LocalCluster, creator: str) -> None:
     """The segment is handled as a file here: `SharedMemory` would leave a resource tracker running under pytest."""
     path = Path("/dev/shm", f"zct-{os.getpid()}-{creator}")

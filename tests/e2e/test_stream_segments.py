@@ -21,6 +21,7 @@ from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.dying import Dying
 from tests.e2e.judging import both_engines, state
 from tests.e2e.test_disk_faults import FAULTY
+from tests.memory import peak_bytes
 from tests.polling import until
 from zcluster.admin.cluster import Cluster
 from zcluster.metrics.collect import collect
@@ -186,11 +187,6 @@ def test_damaged_files_are_repaired_and_a_full_disk_deletes_nothing(monkeypatch:
         assert segments(cluster, leader)[0].name in z(*place, "verify", code=8).stdout
 
 
-def peak_bytes(cluster: Cluster, node: str) -> int:
-    status = Path(f"/proc/{cluster.nodes[node].pid}/status").read_text()
-    return int(status.partition("VmHWM:")[2].split()[0]) << 10
-
-
 @pytest.mark.parametrize("stored_mib", [12, 2048])
 @pytest.mark.deep(keep=["12-paxos"])
 def test_wiped_node_catches_up_under_load_and_a_backup_is_restored(stored_mib: int, tmp_path: Path) -> None:
@@ -210,7 +206,7 @@ def test_wiped_node_catches_up_under_load_and_a_backup_is_restored(stored_mib: i
         assert feed.check() == acknowledged
         with feed.appending():
             cluster.backup(backup, timeout=LONG_S)
-        assert all(peak_bytes(cluster, node) < 150_000_000 for node in cluster.nodes)
+        assert all(peak_bytes(cluster.nodes[node].pid) < 150_000_000 for node in cluster.nodes)
     with zcluster.LocalCluster(nodes=1, workers=0, restore=backup) as copy, copy.connect() as client:
         assert acknowledged <= feed.check(client) <= feed.end
     backup.unlink()

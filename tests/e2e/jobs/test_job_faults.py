@@ -20,6 +20,7 @@ from tests.depth import SEED
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import notes
 from tests.polling import Polling, until
+from zcluster import platform
 from zcluster.admin.cluster import ProcessHandle
 from zcluster.jobs.records import JOB, QueueKeys
 from zcluster.system.process import find_processes
@@ -80,10 +81,7 @@ def runners(cluster: zcluster.LocalCluster, client: zcluster.Client) -> Iterator
 
 def has_exited(pid: int) -> bool:
     """An exiting process loses its command line before its locks."""
-    try:
-        return not Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
-        return True
+    return not platform.command_line(pid)
 
 
 def wait_for_note(place: Path, text: str) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from zcluster import platform
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up
 from zcluster.system import control
@@ -40,12 +41,12 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def started_below(path: Path) -> list[int]:
     """Living processes of all clusters in a home."""
     found = []
-    for entry in os.listdir("/proc"):
-        if entry.isdigit() and int(entry) != os.getpid():
-            directory = system.read_environment(int(entry)).get("ZCLUSTER_DIRECTORY", "")
-            stat = system.read_stat(int(entry))
+    for pid in platform.process_ids():
+        if pid != os.getpid():
+            directory = system.read_environment(pid).get("ZCLUSTER_DIRECTORY", "")
+            stat = system.read_stat(pid)
             if directory.startswith(str(path)) and stat is not None and not stat.dead:
-                found.append(int(entry))
+                found.append(pid)
     return found
 
 

@@ -20,16 +20,14 @@ if sys.argv[1] != "worker":  # a worker needs nothing of these, and starts three
     gc.disable()  # the imports are a tenth faster without it
     import zmq
 
+    from zcluster import platform
     from zcluster.base import wire
     from zcluster.config import CLIENT, ClusterSpec, load_spec
 
 
 def living(record: dict) -> bool:
-    try:
-        fields = Path(f"/proc/{record['pid']}/stat").read_bytes().rsplit(b")", 1)[1].split()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return fields[0] not in (b"Z", b"X", b"T") and int(fields[19]) == record["start_ticks"]
+    stat = platform.read_stat(record["pid"])
+    return stat is not None and not (stat.dead or stat.paused) and stat.start_ticks == record["start_ticks"]
 
 
 def run_files(spec: ClusterSpec) -> dict[str, dict]:
@@ -141,8 +139,8 @@ def main() -> None:
             {
                 "pid": os.getpid(),
                 "arguments": sys.argv[1:],
-                "descriptors": sorted(int(d) for d in os.listdir("/proc/self/fd")),
-                "targets": [os.readlink(f"/proc/self/fd/{d}") for d in (0, 1, 2)],
+                "descriptors": sorted(int(d) for d in os.listdir("/dev/fd")),
+                "targets": [os.fstat(d).st_ino for d in (0, 1, 2)],
                 "session": os.getsid(0),
                 "environment": {k: v for k, v in os.environ.items() if k.startswith("ZCLUSTER_")},
             }

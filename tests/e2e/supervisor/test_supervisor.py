@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import msgspec
+import psutil
 import pytest
 
 from tests.e2e.supervisor.conftest import kill_supervisor, pids, started_below
@@ -118,7 +119,7 @@ def test_arguments_of_children(shared: Cluster) -> None:
     seen = json.loads((shared.directory / "data" / "n2.w1.seen").read_text())
     directory = str(shared.directory)
     assert seen["arguments"] == ["worker", directory, "n2.w1"]
-    assert seen["targets"] == ["/dev/null", f"{directory}/logs/n2.w1.log", f"{directory}/logs/n2.w1.log"]
+    assert seen["targets"] == [os.stat(os.devnull).st_ino, *[os.stat(f"{directory}/logs/n2.w1.log").st_ino] * 2]
     assert len([d for d in seen["descriptors"] if d > 2]) == 1, "only the one that lists the directory"
     environment = seen["environment"]
     assert environment["ZCLUSTER_NAME"] == "default"
@@ -392,7 +393,6 @@ def test_idle_supervisor_sleeps(cluster: Cluster) -> None:
     supervisor = cluster.control.supervisor()
     assert supervisor is not None
     until(lambda: load_spec(cluster.directory).created)
-    status = Path(f"/proc/{supervisor.pid}/status")
 
     def wakes_in_a_second() -> int:
         before = wakes()
@@ -400,7 +400,7 @@ def test_idle_supervisor_sleeps(cluster: Cluster) -> None:
         return wakes() - before
 
     def wakes() -> int:
-        return next(int(line.split()[1]) for line in status.read_text().splitlines() if line.startswith("voluntary"))
+        return psutil.Process(supervisor.pid).num_ctx_switches().voluntary
 
     until(lambda: wakes_in_a_second() <= 3)  # on a busy machine what belongs to the start takes its time
     supervisor.close()

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.skips import needs_proc
 from zcluster import platform
 
 LACKING = """
@@ -61,6 +62,7 @@ def test_memfd_holds_bytes(python: None) -> None:
     os.close(file)
 
 
+@needs_proc
 def test_program_begins_in_its_own_session_with_default_signals(python: None, tmp_path: Path) -> None:
     output = tmp_path / "größe"
     actions = [(os.POSIX_SPAWN_OPEN, 1, str(output), os.O_WRONLY | os.O_CREAT, 0o600), (os.POSIX_SPAWN_CLOSE, 0)]

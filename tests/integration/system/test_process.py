@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.skips import needs_proc
 from zcluster import platform
 from zcluster.errors import Conflict
 from zcluster.system import process as system
@@ -38,7 +39,7 @@ def end(process: system.Process) -> int | None:
 def test_child_leads_a_session_and_inherits_nothing(tmp_path: Path) -> None:
     code = (
         "import os, json, signal; print(json.dumps([os.getsid(0) == os.getpgid(0) == os.getpid(),"
-        " sorted(os.listdir('/proc/self/fd'), key=int)[:-1], os.readlink('/proc/self/fd/0'),"
+        " sorted(os.listdir('/dev/fd'), key=int)[:-1], os.path.samestat(os.fstat(0), os.stat(os.devnull)),"
         " signal.getsignal(signal.SIGINT) is signal.default_int_handler,"
         " sorted(signal.pthread_sigmask(signal.SIG_BLOCK, []))]))"
     )
@@ -56,7 +57,7 @@ def test_child_leads_a_session_and_inherits_nothing(tmp_path: Path) -> None:
         signal.signal(signal.SIGINT, before)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(read_end)
-    assert json.loads((tmp_path / "log").read_text()) == [True, ["0", "1", "2"], "/dev/null", True, []]
+    assert json.loads((tmp_path / "log").read_text()) == [True, ["0", "1", "2"], True, True, []]
 
 
 def test_zombie_is_dead(tmp_path: Path) -> None:
@@ -85,6 +86,7 @@ def test_reused_pid_is_another_process(tmp_path: Path) -> None:
         assert end(child) == -signal.SIGKILL
 
 
+@needs_proc
 def test_thread_id_is_no_process(tmp_path: Path) -> None:
     """/proc has an entry for it, and kill(2) would end the process whose thread it is."""
     code = "import threading as t; i = t.Thread(target=t.Event().wait); i.start(); print(i.native_id, flush=True)"

@@ -295,9 +295,9 @@ def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pyt
 
 def test_a_record_that_cannot_be_made_leaves_no_descriptor(tmp_path: Path) -> None:
     record_path(tmp_path, "n1.w1").mkdir()  # nothing can be put in its place
-    before = set(os.listdir("/proc/self/fd"))
+    before = set(os.listdir("/dev/fd"))
     with pytest.raises(OSError, match="directory"):
         RunningTask.create(tmp_path, "n1.w1")
     gc.collect()
-    assert set(os.listdir("/proc/self/fd")) <= before
+    assert set(os.listdir("/dev/fd")) <= before
     assert [path.name for path in tmp_path.iterdir()] == ["n1.w1.task"]

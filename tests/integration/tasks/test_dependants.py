@@ -451,10 +451,10 @@ def test_a_task_that_folds_is_held_back_without_a_deadlock_on_one_worker(single:
 
 @pytest.mark.deep
 def test_a_fan_in_of_large_results_takes_no_descriptors(pool: TaskPool) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     blocks = [pool.submit(block, 70_000) for _ in range(10_000)]
     assert pool.submit(lambda many: sum(len(one.data) for one in many), blocks).result(TIMEOUT_S) == 700_000_000
-    assert len(os.listdir("/proc/self/fd")) < before + 10
+    assert len(os.listdir("/dev/fd")) < before + 10
 
 
 SCRIPT = """

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.integration.tasks.links import link_of
@@ -215,7 +216,7 @@ def test_nothing_is_left_when_the_client_goes(processes: Processes, pool: TaskPo
     borrow(pool)
     runner = processes.runner("n1.w1")
     pool.close()
-    wait_for(lambda: not Path(f"/proc/{runner}").exists())
+    wait_for(lambda: not psutil.pid_exists(runner))
     assert not list(Path(processes.spec.socket_directory).glob("*.loan"))
 
 
@@ -233,4 +234,4 @@ def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> No
     borrow(pool)
     runner = processes.runner("n1.w1")
     processes.kill(processes.workers["n1.w1"])
-    wait_for(lambda: not Path(f"/proc/{runner}").exists())
+    wait_for(lambda: not psutil.pid_exists(runner))

@@ -171,11 +171,11 @@ def test_runner_that_cannot_be_made_leaves_no_descriptors(
     def fail(*_: int) -> None:
         raise OSError("too many open files")
 
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     monkeypatch.setattr(socket, "socketpair", fail)
     with pytest.raises(OSError, match="too many"):
         RunnerProcess(DEFINITIONS[b"program"], played.record)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
 
 
 def test_result_does_not_overtake_output_that_is_being_read(

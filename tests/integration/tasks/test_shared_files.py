@@ -121,11 +121,11 @@ def test_only_one_client_reuses_an_adopted_file(client: ClientFiles, directory: 
 
 
 def test_no_descriptor_is_kept(client: ClientFiles) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     kept = [client.lend(DATA) for _ in range(10)]
     runner = RunnerFiles("", "").of(CLIENT, 1)
     mapped = [runner.take(payload) for payload, _ in kept]
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
     assert len(mapped) == 10
 
 
@@ -142,7 +142,7 @@ def test_without_room_data_go_through_the_sockets(client: ClientFiles, directory
 
 
 def test_a_file_system_is_never_filled(client: ClientFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    free = os.statvfs("/dev/shm")
+    free = os.statvfs("/tmp")
     monkeypatch.setattr(os, "fstatvfs", lambda _: free)
     monkeypatch.setattr(shared_files, "SPARED", 1)  # all of it is to stay free
     assert client.lend(DATA)[0] == b""
@@ -177,7 +177,7 @@ def test_arguments_survive_the_removal_of_all_files(client: ClientFiles, directo
 
 
 def test_what_dead_clients_leave_is_swept(client: ClientFiles, directory: Path) -> None:
-    script = "import os, sys; print(os.getpid(), open('/proc/self/stat').read().rsplit(')', 1)[1].split()[19])"
+    script = "import os; from zcluster import platform; print(os.getpid(), platform.read_stat(os.getpid()).start_ticks)"
     pid, ticks = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     ).stdout.split()

@@ -185,7 +185,7 @@ def test_a_cancelled_run_is_ended_with_what_it_has_started(router: FakeRouter, t
     found = [router.result()[:2] for _ in range(2)]
     assert found == [(1, p.ENDED), (2, p.RETURNED)]
     child = int(note.read_text())
-    wait_until(lambda: not os.path.exists(f"/proc/{child}"))
+    wait_until(lambda: not psutil.pid_exists(child))
 
 
 def test_a_cancel_at_any_moment_ends_the_task(router: FakeRouter) -> None:
@@ -260,16 +260,16 @@ def test_a_runner_ends_when_its_program_is_forgotten(router: FakeRouter) -> None
     router.give(1, os.getpid, program=program)
     _, _, pid = router.result()
     router.forget(program.prepare(os.getpid).context.wire.program)
-    wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
+    wait_until(lambda: not psutil.pid_exists(pid))
 
 
 def test_runners_die_with_their_worker(router: FakeRouter, processes: Processes, tmp_path: Path) -> None:
     router.give(1, touch_and_wait, str(tmp_path / "started"), str(tmp_path / "release"))
     wait_until((tmp_path / "started").exists)
     worker, runner = processes.workers["n1.w1"], processes.runner("n1.w1")
-    assert os.path.exists(f"/proc/{runner}")
+    assert psutil.pid_exists(runner)
     processes.kill(worker)
-    wait_until(lambda: not os.path.exists(f"/proc/{runner}"))
+    wait_until(lambda: not psutil.pid_exists(runner))
 
 
 def test_children_of_a_task_end_with_the_zygote_without_the_workers_help(

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from zcluster import platform
 from zcluster.admin import directory, lifecycle
 from zcluster.config import ClusterSpec, NodeSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning, PathTooLong
@@ -191,7 +192,7 @@ def test_tcp_gets_keys_and_ports_outside_the_ephemeral_range() -> None:
     spec = directory.create("one", make_settings(transport="tcp"))
     assert sorted(spec.ports) == sorted(ports.socket_names(spec))
     assert len(set(spec.ports.values())) == len(spec.ports) == 3 * 3 + 2 + 1
-    low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+    low, high = platform.outgoing_ports()
     assert all(1024 <= port < 65536 and not low <= port <= high for port in spec.ports.values())
     key = spec.path / "keys" / "cluster.key"
     assert stat.S_IMODE(key.stat().st_mode) == 0o600

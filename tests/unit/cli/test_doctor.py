@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.skips import needs_proc
 from tests.unit.cli.conftest import Run
 from zcluster import platform
 from zcluster.cli import doctor
@@ -103,6 +104,7 @@ def test_a_second_distribution_is_found(
     assert ("pip uninstall zcluster zcluster-local" in finding.text) is (verdict == WARN)
 
 
+@needs_proc
 def test_the_file_system_of_a_path_is_that_of_its_nearest_mount() -> None:
     assert doctor.file_system(Path("/proc/self")) == "proc"
     assert doctor.existing(Path("/proc/no/such/place")) == Path("/proc")

@@ -176,8 +176,8 @@ def test_a_combiner_that_shrinks_nothing_loses_nothing(run) -> None:
 
 def test_a_merge_keeps_no_spill_file_open(run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shuffle, "SEGMENTS_MAX", 64)
-    before = len(os.listdir("/proc/self/fd"))
-    result = run(one_pair, lambda *_: len(os.listdir("/proc/self/fd")), *[[(1, 1), (2, 1)]] * 30, partitions=1)
+    before = len(os.listdir("/dev/fd"))
+    result = run(one_pair, lambda *_: len(os.listdir("/dev/fd")), *[[(1, 1), (2, 1)]] * 30, partitions=1)
     assert max(descriptors for _, descriptors in result) < before + 10
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import numpy
 import pytest
 
-from tests.skips import linux_only
+from tests.skips import linux_only, needs_proc
 from zcluster import platform
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
@@ -107,6 +107,7 @@ def test_a_repeated_array_is_sent_once_and_private_to_each_call() -> None:
     assert (len(sent), second.tolist(), second.flags.f_contiguous) == (1, array.tolist(), True)
 
 
+@needs_proc
 def test_beyond_a_number_of_mappings_files_are_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(shared_files, "_mappings", set())
     monkeypatch.setattr(shared_files, "MAPPINGS_MAX", 2)
