@@ -295,6 +295,8 @@ def spawn(
     """
     if not sys.executable:
         raise Error("zcluster cannot start processes, because sys.executable is empty in this Python")
+    if getattr(sys, "frozen", False):  # each child would run the program itself again
+        raise Error("a frozen program cannot start a cluster; start one with `zcluster up`, and connect to it")
     run_id = os.urandom(8).hex()
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions: list[tuple[int, ...] | tuple[int, int, str, int, int]] = []

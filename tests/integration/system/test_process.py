@@ -17,7 +17,7 @@ import pytest
 
 from tests.skips import needs_proc
 from zcluster import platform
-from zcluster.errors import Conflict
+from zcluster.errors import Conflict, Error
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.transport.liveness import ProcessWatch
@@ -58,6 +58,12 @@ def test_child_leads_a_session_and_inherits_nothing(tmp_path: Path) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.close(read_end)
     assert json.loads((tmp_path / "log").read_text()) == [True, ["0", "1", "2"], True, True, []]
+
+
+def test_frozen_program_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(Error, match="frozen program"):
+        spawn(tmp_path, "-c", "")
 
 
 def test_zombie_is_dead(tmp_path: Path) -> None:
