@@ -16,6 +16,8 @@ from zcluster.errors import StorageError
 
 BLOCK_BYTES: Final = 256 << 10
 """The memory that the contents of one block should take."""
+READ_AHEAD_BYTES: Final = 4096
+"""The buffer of a file that is opened for one read. Since Python 3.14 the default is 128 KiB."""
 _LENGTH: Final = Struct("<Q")
 
 
@@ -84,7 +86,7 @@ class Extent(NamedTuple):
         """Yield the blocks. The file is open only during a read, so any number of readers need one descriptor."""
         offset = self.start
         while offset < self.end:
-            with reporting("read", self.path), open(self.path, "rb") as file:
+            with reporting("read", self.path), open(self.path, "rb", READ_AHEAD_BYTES) as file:
                 file.seek(offset)
                 (size,) = _LENGTH.unpack(read_exactly(file, _LENGTH.size))
                 block = [read_exactly(file, size)]

@@ -93,7 +93,7 @@ class Shuffle:
 
     def _find_segment(self, name: str, partition: int) -> Segment:
         path = f"{self._directory}/{name}"
-        with files.reporting("read", path), open(path, "rb") as file:
+        with files.reporting("read", path), open(path, "rb", files.READ_AHEAD_BYTES) as file:
             file.seek(partition * _INDEX_ENTRY.size)
             start, end, largest = _INDEX_ENTRY.unpack(files.read_exactly(file, _INDEX_ENTRY.size))
         return Segment(Extent(path, start, end), largest)

@@ -16,7 +16,7 @@ class Box[T, *Rest, **P]:
     def first[U](self, items: list[U]) -> U: return items[0]
 def look():
     aliases = str(Json.__value__), str(Pairs.__value__), str(Tree[int]), Later.__name__
-    return aliases, Box().first([1]), len(Box.__type_params__)
+    return str(aliases).replace("__mp_main__", "__main__"), Box().first([1]), len(Box.__type_params__)
 """
 )
 if sys.version_info >= (3, 14):

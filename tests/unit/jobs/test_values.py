@@ -335,7 +335,7 @@ class Response(Exception):
 
 
 def test_any_exception_can_be_described_and_replayed() -> None:
-    assert describe(Response("no"), skipped_frames=0).traceback.endswith("Response: no\n")
+    assert "Response: no\n" in describe(Response("no"), skipped_frames=0).traceback  # Python 3.13 adds a remark
     assert describe(Unprintable()).error.startswith("Unprintable: <")
     replayed = load_exception(dump_exception(FileNotFoundError(2, "No such file", "a.txt")))
     assert (type(replayed), replayed.filename) == (FileNotFoundError, "a.txt")
