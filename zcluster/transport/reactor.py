@@ -36,7 +36,7 @@ class _ForkSafePoller:
         return self._poll.poll(None if timeout_s is None else timeout_s * 1000)
 
     def fileno(self) -> int:
-        raise NotImplementedError("poll(2) has no descriptor")
+        raise OSError("poll(2) has no descriptor")
 
     def close(self) -> None:
         """There is nothing to release."""
