@@ -66,6 +66,7 @@ def load(
         descriptors = set(_descriptors())
         module = _import(source, logs)
         contents = Contents(module)
+        contents.require_complete()
         if contents.code is not None:
             require_workers(spec)
         _check_reservations(contents, workers)

@@ -171,6 +171,7 @@ def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) 
     Raises: InvalidInput (the module cannot be imported, or a part of it cannot start), Conflict, NotSupported.
     """
     contents = Contents(definition.load_module(module) if isinstance(module, str) else module)
+    contents.require_complete()
     return Application(client, contents, skip_delays=skip_delays).launch()
 
 

@@ -11,7 +11,8 @@ import pickle
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -21,10 +22,13 @@ from zcluster.apps.consuming import LOGGER, MemberLoop, Note
 from zcluster.apps.parts import Host, Part, on_thread
 from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec
+from zcluster.coordination import steps
 from zcluster.coordination.steps import is_outage
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs import host as job_host
 from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
+from zcluster.streams.groups import admin, blame
+from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import backoff_s
 from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport
@@ -41,6 +45,7 @@ SLOW_S: Final = 60.0
 DEATHS_MIN: Final = 3
 """A member that has died this often in a row, without a commit or a quiet period between, is reported."""
 TICK_S: Final = 1.0
+RELEASE_S: Final = 5.0
 
 
 @dataclass(eq=False)
@@ -51,6 +56,7 @@ class _Slot:
         life: the future of the current member; None between two members.
         leave, interrupt: end the current member after its batch, or at once.
         began_at: the start of the batch in hand, which is at `place`.
+        name: the latest member's, in the group's keys.
     """
 
     life: Future[Any] | None = None
@@ -59,6 +65,7 @@ class _Slot:
     start_at: float = 0.0
     began_at: float = math.inf
     place: str = ""
+    name: str = ""
     deaths: int = 0
     problem: str = ""
     is_open: bool = False
@@ -81,6 +88,7 @@ class ConsumerPart(Part):
         self._give_up_at = math.inf
         self._restarts = self._failures = 0
         self._last_error = ""
+        self._interrupted: list[str] = []
         self._processes: OwnProcesses | None = None
         if self._spec is not None:
             target = function if host.program is None else host.module
@@ -163,7 +171,7 @@ class ConsumerPart(Part):
                 slot.is_leaving = True
                 self._changed.notify_all()
             elif note.event == "opened":
-                slot.is_open = True
+                slot.is_open, slot.name = True, note.text
                 self.serving.set()
             elif note.event == "problem":
                 if note.text != slot.problem:
@@ -174,7 +182,7 @@ class ConsumerPart(Part):
                 slot.began_at, slot.place = (time.monotonic(), note.text) if note.event == "began" else (math.inf, "")
                 if note.event == "failed":
                     self._failures, self._last_error = self._failures + 1, note.text
-                elif note.event != "began":
+                elif note.event in ("committed", "idle"):
                     slot.deaths = 0
 
     def _on_end(self, slot: _Slot, life: Future[Any]) -> None:
@@ -182,6 +190,8 @@ class ConsumerPart(Part):
             error = None if life.cancelled() else life.exception()
             if not self._is_draining and not isinstance(error, Closed):
                 self._count_death(slot, error)
+            elif isinstance(error, CancelledError) and slot.name and not slot.is_overdue:
+                self._interrupted.append(slot.name)
             slot.life, slot.began_at, slot.place, slot.is_open = None, math.inf, "", False
             slot.start_at = time.monotonic() + backoff_s(slot.deaths)
             self._changed.notify_all()
@@ -218,6 +228,17 @@ class ConsumerPart(Part):
         if self._processes is not None:
             self._processes.close()
             self._processes.wait_closed()
+        if self._interrupted:
+            with suppress(Error):
+                self._leave_for_interrupted()
+
+    def _leave_for_interrupted(self) -> None:
+        """Leave the group for the members that were killed before they could, as in a long call into C."""
+        client, keys = self._host.client, Keys(self.consumer.stream, self.consumer.group)
+        deadline = time.monotonic() + RELEASE_S
+        for name in self._interrupted:
+            steps.run(client.kv, admin.release_for(keys, name), deadline)
+        steps.run(client.kv, admin.remove_dead_members(blame.Host.of(client), keys), deadline)
 
     # -- telling ------------------------------------------------------------------------------------------------------
     def report(self) -> ConsumerReport:

@@ -20,7 +20,7 @@ import msgspec
 from zcluster.apps.contents import find_declarations
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
-from zcluster.errors import Closed, Error, InvalidInput, LeaseExpired, Timeout, WrongType
+from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
 from zcluster.jobs import event_loop, host, stacks
 from zcluster.platform import peers
 from zcluster.streams.groups import admin
@@ -47,9 +47,9 @@ LOGGER: Final = logging.getLogger("zcluster.consumers")
 
 
 class Note(msgspec.Struct, array_like=True, frozen=True):
-    """A member's news for its `ConsumerPart`. `text` is the reason of a failure or a problem."""
+    """A member's news for its `ConsumerPart`. `text` is its name in the group, a batch's place, or a reason."""
 
-    event: Literal["opened", "idle", "began", "committed", "failed", "problem", "leaving"]
+    event: Literal["opened", "idle", "began", "returned", "committed", "failed", "problem", "leaving"]
     text: str = ""
 
 
@@ -91,18 +91,23 @@ class MemberLoop:
                     raise
             except Error as error:
                 self._pause_after(error)
+            except BaseException as error:  # such as `sys.exit` in a task that the function has started
+                if not interrupt.requested:
+                    self._log("loses a member", error)
+                raise
 
     def _pause_after(self, error: Error) -> None:
         self._errors += 1
         if not is_outage(error):  # `status` reports an outage anyway
-            self._tell(Note("problem", str(error)))
+            advice = ". From a shell, see `zcluster help streams`" if isinstance(error, Compacted) else ""
+            self._tell(Note("problem", f"{error}{advice}"))
         self._leaving.wait(backoff_s(self._errors))
 
     def _consume(self) -> None:
         consumer = self._consumer
         self._group = group = self._client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         with group:
-            self._tell(Note("opened"))
+            self._tell(Note("opened", group._member.consumer))
             while not self._leaving.is_set():
                 try:
                     batch = group.next(IDLE_S)
@@ -112,14 +117,15 @@ class MemberLoop:
                 if not self._leaving.is_set():
                     with self._attempt(batch):
                         _check_result(self._function, self._function(batch))
-                        if self._may_commit(batch):
-                            batch.commit()
+                        while self._should_commit(batch):
+                            with self._outlasting_outage(batch):
+                                batch.commit()
 
     async def _consume_async(self) -> None:
         consumer, client = self._consumer, self._client.aio
         self._group = group = client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         async with group:
-            self._tell(Note("opened"))
+            self._tell(Note("opened", group._member.consumer))
             while not self._leaving.is_set():
                 try:
                     batch = await group.next(IDLE_S)
@@ -129,14 +135,26 @@ class MemberLoop:
                 if not self._leaving.is_set():
                     with self._attempt(batch):
                         await self._function(batch)
-                        if self._may_commit(batch):
-                            await batch.commit()
+                        while self._should_commit(batch):
+                            with self._outlasting_outage(batch):
+                                await batch.commit()
 
-    def _may_commit(self, batch: BaseBatch[Any]) -> bool:
-        """Return whether a return of the function commits. After a transaction that has failed, it does not."""
+    def _should_commit(self, batch: BaseBatch[Any]) -> bool:
+        """Return whether to commit a batch whose function has returned; not if its transaction has failed."""
         if liveness.forks != self._forks:
             exit_fork()
-        return batch._delivery.error is None and not interrupt.requested
+        return not (batch._delivery.committed or batch._delivery.error is not None or interrupt.requested)
+
+    @contextmanager
+    def _outlasting_outage(self, batch: BaseBatch[Any]) -> Iterator[None]:
+        """Let a commit be repeated after an outage, so that the function's work is not. That is outside the timeout."""
+        self._tell(Note("returned"))
+        try:
+            yield
+        except Error as error:
+            if not (is_outage(error) or isinstance(error, Unknown)):
+                raise
+            batch._delivery.error = None
 
     @contextmanager
     def _attempt(self, batch: BaseBatch[Any]) -> Iterator[None]:

@@ -52,10 +52,22 @@ class Contents:
         for name, function in sorted(definition.defined.items()):
             if name not in self.functions and definition.required_spec(function).schedule is not None:
                 yield f"{name} has a schedule, but is not among the jobs; {advice}"
-        missed = filter(None, map(parts.declaration_of, set(parts.declared) - self.declarations.keys()))
-        for kind, name in sorted({(one.kind, one.name) for one in missed}):
-            if name not in self.names(kind):
-                yield f"The {kind} {name} is not deployed; {advice}"
+        for kind, name in self._missed():
+            yield f"The {kind} {name} is not deployed; {advice}"
+
+    def require_complete(self) -> None:
+        """Raises: InvalidInput, if the module itself has declared a service or consumer that it does not lead to."""
+        for (kind, name), target in self._missed().items():
+            if target.__module__ == self.module.__name__:
+                raise InvalidInput(
+                    f"{self.module.__name__} declares the {kind} {name}, but no global variable holds "
+                    f"{target.__qualname__}; define it at the top level, under a name that nothing else has"
+                )
+
+    def _missed(self) -> dict[tuple[Kind, str], Callable[..., object]]:
+        found = {(one.kind, one.name) for one in self.declarations.values()}
+        every = {(one.kind, one.name): target for target in parts.declared if (one := parts.declaration_of(target))}
+        return {key: every[key] for key in sorted(every.keys() - found)}
 
 
 def find_declarations(module: ModuleType) -> dict[Callable[..., object], Declaration]:

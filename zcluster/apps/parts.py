@@ -16,7 +16,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from types import FunctionType
 from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple, TypeVar
-from weakref import WeakSet
 
 from zcluster.errors import InvalidInput
 
@@ -29,8 +28,8 @@ Kind = Literal["service", "consumer"]
 
 _ATTRIBUTE: Final = "__zcluster_declaration__"
 
-declared: Final[WeakSet[Callable[..., object]]] = WeakSet()
-"""The classes and functions of this process that have a declaration."""
+declared: Final[set[Callable[..., object]]] = set()
+"""The classes and functions that this process has declared, even if no variable holds them."""
 
 
 class Host(NamedTuple):

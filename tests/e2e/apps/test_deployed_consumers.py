@@ -65,6 +65,11 @@ def stuck(batch):
     while not os.path.exists("go"):
         time.sleep(0.05)
 
+@zcluster.consumer("crashes", group="crashing")
+def crashing(batch):
+    if not os.path.exists("go"):
+        os._exit(8)
+
 @zcluster.consumer("input", group="calm")
 def calm(batch):
     print("calm has seen", len(batch))
@@ -135,8 +140,8 @@ def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path
 def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> None:
     Path("twin.py").write_text(LEDGER.format(version="twin", partitions=4))
     with client.stream("orders").group("billing", partitions=2) as group:
-        with suppress(TimeoutError):
-            group.next(0)
+        client.stream("orders").append(b"order")
+        group.next(WAIT_S).commit()
         assert "has partitions=4, but its group has 2" in z_json("deploy", "twin", code=6)["error"]["message"]
     pid = deploy("v1")["pid"]
     assert "already deployed with ledger" in z_json("deploy", "twin", code=6)["error"]["message"]
@@ -155,27 +160,32 @@ def test_a_consumer_that_raises_crashes_or_hangs_stops_nothing_else(client: Clie
     assert [record.value for record in client.stream("input.bad").read()] == [b"raise", b"crash", b"hang"]
     until(lambda: "took more than 2 s at offset 3" in consumer("unruly")["last_error"])
     assert consumer("stuck")["lag"] == 5 and z_json("apps")["apps"][0]["pid"] == pid
-    log = z("logs", "jobs", "-n", "200").stdout
-    assert all(text in log for text in ("ValueError: a bad record", "exit code 7", "time.sleep(1)", "calm has seen"))
+    for text in ("ValueError: a bad record", "exit code 7", "calm has seen"):
+        until(lambda text=text: text in z("logs", "jobs", "-n", "200").stdout)
+
+    client.stream("crashes").append(b"record")
+    until(lambda: "a member keeps dying: its process died (exit code 8)" in z("status").stdout)
     Path("go").touch()
+    until(lambda: z_json("status")["problems"] == [])
 
 
 def test_consumers_come_back_after_down_and_up_and_an_interrupted_batch_uses_no_attempt(
     client: Client, shared: Cluster
 ) -> None:
     Path("slow.py").write_text(
-        "import os, pathlib, time, zcluster\n"
+        "import contextlib, os, pathlib, time, zcluster\n"
         "@zcluster.consumer('input', group='slow', attempts=1, dead_letters='input.bad', ttl=600)\n"
         "def slow(batch):\n"
         "    with batch.transaction() as step:\n"
         "        pathlib.Path('began').touch()\n"
-        "        while not os.path.exists('go'): time.sleep(0.02)\n"
+        "        while not os.path.exists('go'):\n"
+        "            with contextlib.suppress(BaseException): time.sleep(600)\n"  # so that only a kill ends it
         "        step.put('applied/attempt', b'%d' % batch.attempt)\n"
     )
     z("deploy", "slow", "--grace", "0.1s")
     client.stream("input").append(b"record")
     until(Path("began").exists)
-    z("down")
+    z("down", "--timeout", "60s")
     (stopped,) = z_json("apps")["apps"]
     assert (stopped["state"], stopped["consumers"][0]["group"]) == ("stopped", "slow")
     Path("go").touch()
@@ -184,6 +194,7 @@ def test_consumers_come_back_after_down_and_up_and_an_interrupted_batch_uses_no_
     assert client.kv.get("applied/attempt") == b"1"
 
 
+@pytest.mark.deep
 def test_the_foreground_follows_edits_and_records_no_deployment(client: Client) -> None:
     Path("ledger.py").write_text(LEDGER.format(version="v1", partitions=4))
     command = [*COMMAND, "deploy", "ledger", "--reload", "--json"]

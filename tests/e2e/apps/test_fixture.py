@@ -1,10 +1,16 @@
-"""The fixture `zcluster_jobs` with consumers."""
+"""The fixture `zcluster_jobs` with consumers and services."""
 
 import pytest
 
 import zcluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.zcluster(nodes=1, workers=1)]
+
+
+@zcluster.service
+class Adder:
+    def add(self, numbers: list[int]) -> int:
+        return sum(numbers)
 
 
 @zcluster.job
@@ -21,7 +27,8 @@ def enqueue_confirmations(batch) -> None:
 
 @zcluster.consumer("confirmed", group="adding")
 async def add_up(batch) -> None:
-    await batch.client.kv.increment("total", sum(int(record.value) for record in batch))
+    total = await batch.client.service(Adder).add([int(record.value) for record in batch])
+    await batch.client.kv.increment("total", total)
 
 
 def test_wait_follows_jobs_and_consumers_and_fails_at_a_bad_record(zcluster_cluster, zcluster_jobs) -> None:

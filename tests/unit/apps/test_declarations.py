@@ -70,6 +70,13 @@ def test_a_declaration_that_the_module_does_not_lead_to_is_named() -> None:
     assert not any("forgotten" in warning for warning in Contents(module_with(forgotten=forgotten)).warnings())
 
 
+def test_a_declaration_that_its_own_module_has_lost_is_an_error() -> None:
+    new_consumer("lost").__module__ = "careless"
+    Contents(module_with(bill=new_consumer())).require_complete()
+    with pytest.raises(zcluster.InvalidInput, match="careless declares the consumer orders/lost"):
+        Contents(module_with("careless", bill=new_consumer())).require_complete()
+
+
 def test_a_module_must_declare_something() -> None:
     with pytest.raises(zcluster.InvalidInput, match="no job function, service or consumer in shop"):
         Contents(module_with())

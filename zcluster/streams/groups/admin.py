@@ -12,6 +12,8 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Literal
 
+from msgspec.structs import replace
+
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
@@ -128,6 +130,24 @@ def remove_dead_members(host: Host, keys: Keys) -> Steps[None]:
     held = [keys.holder(number) for number, holder in enumerate(state.holders) if holder in dead]
     for key in (*held, *map(keys.member, dead)):
         yield partial(delete_unchanged, key)
+
+
+def release_for(keys: Keys, consumer: str) -> Steps[None]:
+    """Give up the partitions of a member that was killed on purpose, so that its death counts against no record."""
+    state = yield from read_state(keys)
+
+    def release(number: int, kv: Any, seconds: float) -> Any:
+        position, transaction = state.positions[number], kv.transaction()
+        for key in (keys.settings, keys.position(number)):
+            transaction.compare(key, state.values[key])
+        released = replace(position, held=False, running=False, tries=position.tries - position.running)
+        transaction.put(keys.position(number), encode(released))
+        transaction.delete(keys.holder(number))
+        return transaction.commit(seconds)
+
+    for number, position in enumerate(state.positions if keys.settings in state.values else ()):
+        if position.held and position.holder is not None and position.holder.consumer == consumer:
+            yield partial(release, number)
 
 
 def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int | None) -> Steps[int]:

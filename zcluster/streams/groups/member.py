@@ -144,6 +144,11 @@ class Member:
         self._outstanding: Delivery | None = None
 
     @property
+    def consumer(self) -> str:
+        """The name under which the group's keys know this member; see `blame.Host`."""
+        return self._host.consumer
+
+    @property
     def _backend(self) -> StreamBackend:
         return self._client.stream_backend
 
