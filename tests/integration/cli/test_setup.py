@@ -40,7 +40,7 @@ class Setup:
         self.steps: list[str] = []
         self.said: list[str] = []
         self.fails: BaseException | None = None
-        self.uv_works = True
+        self.uv_works = self.has_wheels = True
         self.real_run = self.module.run
         changes = {"ROOT": str(root), "VENV": str(root / ".venv"), "PYTHON": str(root / ".venv/bin/python")}
         changes |= {"STAMP": str(self.stamp), "UNFINISHED": str(self.unfinished)}
@@ -55,6 +55,10 @@ class Setup:
             (self.root / ".venv" / "bin" / "python").symlink_to(sys.executable)
             return
         if "compileall" in command or command[-1] == "uv":
+            return
+        if command[-1].endswith("[search-example]"):
+            if not self.has_wheels:
+                raise self.module.SetupFailed("no wheel")
             return
         if "uninstall" in command:
             self.steps.append(f"remove {command[-1]}")
@@ -112,6 +116,13 @@ def test_the_tools_of_developers_come_on_top_and_stay(setup: Setup) -> None:
     assert setup() == (0, ["venv", "pip"])
     assert setup("--dev") == (0, ["uv [dev]"])
     assert setup() == (0, [])
+    assert setup("--dev") == (0, [])
+
+
+def test_the_set_up_succeeds_without_wheels_for_the_search_example(setup: Setup) -> None:
+    setup.has_wheels = False
+    assert setup("--dev") == (0, ["venv", "uv [dev]"])
+    assert any("examples/search cannot be installed" in line for line in setup.said)
     assert setup("--dev") == (0, [])
 
 
