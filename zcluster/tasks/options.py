@@ -1,21 +1,15 @@
-"""Task options, each declared once.
-
-One entry of `TaskOptions` gives an option's name, type, validation, default, description, the backends that support it
-and the way its value travels. The signature and help of `Client.options`, the checks of every pool and the refusals
-of Dask and Ray all come from these entries.
+"""Task options: the keywords of `Client.options`, and how they become the plain struct `protocol.Options`.
 
     client.options(retries=2) --apply_options--> Options --in the task's context--> router, worker, runner
 
-A value travels in the field of `Options` that its declaration names. Without a field it travels in `Options.extra`,
-where the router's gate of the same name receives it (`router.gates`) and other code reads it with `Options.get`.
-
-A feature in a package of its own declares its options in a TypedDict like `TaskOptions`, and calls `declare` with it.
+`TaskOptions` has the keywords' types. The table `OPTIONS` has each one's help text, validation, default, backends, and
+the field that carries it. An option without a field travels in `Options.extra`, which older routers pass on unchanged.
 """
 
-# No `from __future__ import annotations`: `declare` reads the annotations as objects.
+# No `from __future__ import annotations`: `lists_options` puts the types themselves into a signature.
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 
@@ -38,7 +32,7 @@ Encoder = Callable[[str, object], "OptionValue"]
 
 
 class TaskOption(NamedTuple):
-    """The declaration of one task option.
+    """One row of `OPTIONS`.
 
     Attributes:
         description: for `help`.
@@ -98,129 +92,93 @@ def output_mode(name: str, value: object) -> int:
     return codes[value]
 
 
-# -- declarations -----------------------------------------------------------------------------------------------------
+# -- the options ------------------------------------------------------------------------------------------------------
 class TaskOptions(TypedDict, total=False):
     """The keywords of `Client.options`. None leaves an option unchanged."""
 
-    timeout: Annotated[
-        float | None,
-        TaskOption(
-            "seconds that one run of a task may take before it is stopped and raises TaskTimeout; 0 means no limit",
-            seconds,
-            default=0,
-            field="timeout_ns",
-            alternatives={
-                DASK: "it cannot stop a running task; limit the time inside the function",
-                RAY: "it has no time limit for tasks; limit the time inside the function",
-            },
-        ),
-    ]
-    retries: Annotated[
-        int | None,
-        TaskOption(
-            "maximum number of reruns after an exception, a timeout or the loss of the worker",
-            count,
-            default=0,
-            field="retries",
-            backends=(CLUSTER, DASK, RAY),
-        ),
-    ]
-    backoff: Annotated[
-        float | None,
-        TaskOption(
-            "seconds to wait before the first retry; the wait doubles with each further retry",
-            seconds,
-            default=0,
-            field="backoff_ns",
-            backends=(CLUSTER, DASK, RAY),
-        ),
-    ]
-    priority: Annotated[
-        int | None,
-        TaskOption(
-            "tasks with a higher priority start first",
-            integer,
-            default=0,
-            field="priority",
-            backends=(CLUSTER, DASK),
-            alternatives={RAY: "it starts tasks in the order of submission; submit urgent ones first"},
-        ),
-    ]
-    name: Annotated[
-        str | None,
-        TaskOption(
-            "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor",
-            label,
-            default="",
-            field="name",
-            backends=(CLUSTER, DASK, RAY),
-        ),
-    ]
-    output: Annotated[
-        Literal["lines", "prefix", "log"] | None,
-        TaskOption(
-            'where printed output goes: "lines" to this program, "prefix" to this program with the worker\'s name '
-            'before each line, "log" only to the worker\'s log',
-            output_mode,
-            default="lines",
-            field="output",
-            alternatives={
-                DASK: "the output of tasks is in the logs of its workers",
-                RAY: "it shows output with the name of the process; configure that with ray.init(log_to_driver=...)",
-            },
-        ),
-    ]
-    restarts: Annotated[
-        int | None,
-        TaskOption(
-            "for an actor: how many times it is constructed again after its process has died",
-            count,
-            default=0,
-            backends=(CLUSTER, RAY),
-        ),
-    ]
+    timeout: float | None
+    retries: int | None
+    backoff: float | None
+    priority: int | None
+    name: str | None
+    output: Literal["lines", "prefix", "log"] | None
+    restarts: int | None
 
 
-DECLARED: Final[dict[str, TaskOption]] = {}
-"""All options by name, in the order of their declaration."""
+OPTIONS: Final[dict[str, TaskOption]] = {
+    "timeout": TaskOption(
+        "seconds that one run of a task may take before it is stopped and raises TaskTimeout; 0 means no limit",
+        seconds,
+        default=0,
+        field="timeout_ns",
+        alternatives={
+            DASK: "it cannot stop a running task; limit the time inside the function",
+            RAY: "it has no time limit for tasks; limit the time inside the function",
+        },
+    ),
+    "retries": TaskOption(
+        "maximum number of reruns after an exception, a timeout or the loss of the worker",
+        count,
+        default=0,
+        field="retries",
+        backends=(CLUSTER, DASK, RAY),
+    ),
+    "backoff": TaskOption(
+        "seconds to wait before the first retry; the wait doubles with each further retry",
+        seconds,
+        default=0,
+        field="backoff_ns",
+        backends=(CLUSTER, DASK, RAY),
+    ),
+    "priority": TaskOption(
+        "tasks with a higher priority start first",
+        integer,
+        default=0,
+        field="priority",
+        backends=(CLUSTER, DASK),
+        alternatives={RAY: "it starts tasks in the order of submission; submit urgent ones first"},
+    ),
+    "name": TaskOption(
+        "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor",
+        label,
+        default="",
+        field="name",
+        backends=(CLUSTER, DASK, RAY),
+    ),
+    "output": TaskOption(
+        'where printed output goes: "lines" to this program, "prefix" to this program with the worker\'s name '
+        'before each line, "log" only to the worker\'s log',
+        output_mode,
+        default="lines",
+        field="output",
+        alternatives={
+            DASK: "the output of tasks is in the logs of its workers",
+            RAY: "it shows output with the name of the process; configure that with ray.init(log_to_driver=...)",
+        },
+    ),
+    "restarts": TaskOption(
+        "for an actor: how many times it is constructed again after its process has died",
+        count,
+        default=0,
+        backends=(CLUSTER, RAY),
+    ),
+}
 
 
-def declare(keywords: type) -> None:
-    """Register the options of a TypedDict whose entries are `name: Annotated[type, TaskOption(...)]`.
-
-    Raises: InvalidInput, if a name is taken or an entry has another form. No option is registered in that case.
-    """
-    options = {}
-    for name, annotation in keywords.__annotations__.items():
-        option = getattr(annotation, "__metadata__", (None,))[0]
-        if not isinstance(option, TaskOption):
-            raise InvalidInput(
-                f"declare the task option {name!r} as Annotated[type, TaskOption(...)], in a module without "
-                "`from __future__ import annotations`"
-            )
-        if name in DECLARED:
-            raise InvalidInput(f"the task option {name!r} is already declared; choose another name")
-        options[name] = option
-    DECLARED.update(options)
-
-
-declare(TaskOptions)
-
-
-# -- uses of the declarations -----------------------------------------------------------------------------------------
+# -- uses of the table ------------------------------------------------------------------------------------------------
 def apply_options(options: "Options", changes: Mapping[str, object], backend: str = CLUSTER) -> "Options":
     """Return `options` with `changes` applied. A value of None changes nothing.
 
     Raises: WrongType (unknown option), InvalidInput (bad value), NotSupported (the backend lacks the option).
     """
-    for name in changes.keys() - DECLARED.keys():
-        raise WrongType(f"there is no task option {name!r}; the options are {', '.join(DECLARED)}")
+    for name in changes.keys() - OPTIONS.keys():
+        raise WrongType(f"there is no task option {name!r}; the options are {', '.join(OPTIONS)}")
     given = {name: value for name, value in changes.items() if value is not None}
-    encoded = {name: DECLARED[name].encode(name, value) for name, value in given.items()}
+    encoded = {name: OPTIONS[name].encode(name, value) for name, value in given.items()}
     fields: dict[str, OptionValue] = {}
     extra = dict(options.extra)
     for name, value in given.items():
-        option = DECLARED[name]
+        option = OPTIONS[name]
         switches_off = not value and value == option.default  # every backend can do that, as with timeout=0
         if backend not in option.backends and not switches_off:
             alternative = option.alternatives.get(backend, "leave it out, or run these tasks on a zcluster cluster")
@@ -239,10 +197,22 @@ def lists_options(method: F) -> F:
     signature = inspect.signature(method)
     instance, _ = signature.parameters.values()
     keywords = [
-        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation.__origin__)
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
         for name, annotation in TaskOptions.__annotations__.items()
     ]
     vars(method)["__signature__"] = signature.replace(parameters=[instance, *keywords])
-    lines = [f"    {keyword.name}: {DECLARED[keyword.name].description}." for keyword in keywords]
+    lines = [f"    {keyword.name}: {OPTIONS[keyword.name].description}." for keyword in keywords]
     method.__doc__ = "\n".join([inspect.getdoc(method) or "", "", "Args:", *lines])
     return method
+
+
+def declare(keywords: type) -> None:
+    """Add the entries `name: Annotated[type, TaskOption(...)]` of a TypedDict to `OPTIONS`. Kept as a released name.
+
+    Raises: InvalidInput, if a name is taken or an entry has another form. No option is added in that case.
+    """
+    options = {name: getattr(entry, "__metadata__", (None,))[0] for name, entry in keywords.__annotations__.items()}
+    for name, option in options.items():
+        if name in OPTIONS or not isinstance(option, TaskOption):
+            raise InvalidInput(f"the task option {name!r} needs a new name and the form Annotated[type, TaskOption()]")
+    OPTIONS.update(options)

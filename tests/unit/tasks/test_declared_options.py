@@ -1,4 +1,4 @@
-"""Everything about a task option follows from its one declaration."""
+"""Everything about a task option follows from its row in the table."""
 
 import inspect
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 
 import zcluster
 from zcluster.tasks import options
-from zcluster.tasks.options import CLUSTER, DASK, DECLARED, RAY, TaskOption, TaskOptions, apply_options, count, declare
+from zcluster.tasks.options import CLUSTER, DASK, OPTIONS, RAY, TaskOption, TaskOptions, apply_options, count, declare
 from zcluster.tasks.protocol import DEFAULT, Options
 
 
@@ -19,7 +19,7 @@ class ToyOptions(TypedDict, total=False):
 
 @pytest.fixture
 def toys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(options, "DECLARED", dict(DECLARED))
+    monkeypatch.setattr(options, "OPTIONS", dict(OPTIONS))
     declare(ToyOptions)
 
 
@@ -56,7 +56,7 @@ def test_later_options_add_to_earlier_ones() -> None:
 
 
 def test_declared_defaults_are_those_of_the_protocol() -> None:
-    assert apply_options(DEFAULT, {name: option.default for name, option in DECLARED.items()}) == DEFAULT
+    assert apply_options(DEFAULT, {name: option.default for name, option in OPTIONS.items()}) == DEFAULT
 
 
 @pytest.mark.usefixtures("toys")
@@ -86,7 +86,7 @@ def test_bad_declaration_registers_nothing() -> None:
     for keywords in (Taken, Bare):
         with pytest.raises(zcluster.InvalidInput):
             declare(keywords)
-    assert "fresh" not in options.DECLARED
+    assert "fresh" not in options.OPTIONS
 
 
 def test_help_and_manual_show_every_option() -> None:
@@ -94,5 +94,5 @@ def test_help_and_manual_show_every_option() -> None:
     parameters = inspect.signature(zcluster.Client.options).parameters
     for name in TaskOptions.__annotations__:
         assert parameters[name].default is None
-        assert f"{name}: {DECLARED[name].description}" in str(zcluster.Client.options.__doc__)
+        assert f"{name}: {OPTIONS[name].description}" in str(zcluster.Client.options.__doc__)
         assert f"| `{name}` |" in manual

@@ -47,6 +47,7 @@ from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.recovery import REPORT_WAIT_NS
+from zcluster.tasks.router.task import State, Task
 from zcluster.tasks.running import LoanTotals
 
 P = Definition(b"program", b"where it lies")
@@ -62,14 +63,13 @@ UNKNOWN = b"its function or context was never sent to the router"
 class Bench:
     """A dispatcher, a clock, and what it said last."""
 
-    def __init__(self, queue_max: int = 100, attempts_max: int = 3, gates: Any = None) -> None:
+    def __init__(self, queue_max: int = 100, attempts_max: int = 3) -> None:
         rng = random.Random(1)
         self.d = Dispatcher(
             make_policy("round_robin", rng),
             make_policy("round_robin", rng),
             queue_max=queue_max,
             attempts_max=attempts_max,
-            gates=gates or {},
         )
         self.now = 1_000 * MS
 
@@ -91,7 +91,7 @@ class Bench:
 
     def submit(self, *numbers: int, client: int = A, flags: int = 0, context: Context = C) -> Actions:
         tasks = [Submission(n, F.key, context.key, b"args%d" % n, flags) for n in numbers]
-        self.d.submit(client, tasks, [None] * len(tasks), self.now)
+        self.d.submit(client, tasks, [None] * len(tasks))
         return self.take()
 
     def done(self, key: int, *numbers: int, client: int = A, ns: int = LONG, status: int = RETURNED) -> Actions:
@@ -230,9 +230,7 @@ def lend(bench: Bench) -> None:
 
 
 def register(bench: Bench, number: int, lender: str) -> Actions:
-    bench.d.submit(
-        A, [Submission(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], bench.now, lender
-    )
+    bench.d.submit(A, [Submission(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], lender)
     return bench.take()
 
 
@@ -506,7 +504,7 @@ def test_a_cancelled_task_of_a_dead_worker_is_cancelled(bench: Bench) -> None:
 
 @pytest.mark.parametrize(("function", "context"), [(b"?", C.key), (F.key, b"?"), (F.key, P.key), (C.key, C.key)])
 def test_a_task_that_refers_to_something_unknown_fails(bench: Bench, function: bytes, context: bytes) -> None:
-    bench.d.submit(A, [Submission(1, function, context, b"", 0, 0)], [None], bench.now)
+    bench.d.submit(A, [Submission(1, function, context, b"", 0, 0)], [None])
     assert bench.take() == Actions(clients=[ToClient(A, 50, [result(1, LOST, UNKNOWN)])])
 
 
@@ -527,7 +525,7 @@ def test_what_is_forgotten_is_forgotten_by_workers_unless_another_client_or_cont
 
 def test_buffers_travel_beside_their_tasks_and_results(bench: Bench) -> None:
     big = [b"x" * 10, b"y" * 20]
-    bench.d.submit(A, [Submission(1, F.key, C.key, b"", 0, 2)], [big], bench.now)
+    bench.d.submit(A, [Submission(1, F.key, C.key, b"", 0, 2)], [big])
     assert bench.take() == Actions(
         workers=[
             ToWorker(
@@ -774,7 +772,7 @@ def test_a_worker_that_never_reports_does_not_hold_up_the_others() -> None:
     bench.now += REPORT_WAIT_NS
     assert bench.take() == Actions(workers=[work(2, 2, first=True)])  # what it runs still waits for it
     assert bench.d.next_deadline() == NEVER
-    bench.d.stop_expecting("w1", bench.now)
+    bench.d.stop_expecting("w1")
     assert bench.done(2, 2) == Actions(workers=[work(2, 1)], clients=[ToClient(A, 50, [result(2)])])
 
 
@@ -787,7 +785,7 @@ def test_task_of_a_dead_worker_does_not_wait_for_the_report_of_another_one() -> 
     bench.submit(1, 2, flags=RESUBMITTED)
     bench.now += REPORT_WAIT_NS
     assert bench.take() == Actions()
-    bench.d.stop_expecting("w1", bench.now)
+    bench.d.stop_expecting("w1")
     assert bench.take() == Actions(workers=[work(3, 1, first=True)])
 
 
@@ -837,3 +835,20 @@ def test_a_queued_task_whose_function_was_forgotten_is_lost_and_stops_nobody() -
     assert bench.d.queued == 0
     bench.d.learn(A, [F], [])
     assert [task.id.number for task in bench.submit(2).workers[0].tasks] == [2]
+
+
+def test_an_illegal_transition_is_caught() -> None:
+    task = Task(TaskId(A, 1))
+    task.move(State.QUEUED)
+    with pytest.raises(AssertionError, match="from QUEUED to BACKOFF"):
+        task.move(State.BACKOFF)
+
+
+def test_the_invariant_check_finds_a_task_in_the_wrong_container() -> None:
+    bench = Bench()
+    bench.client()
+    bench.worker(1)
+    bench.submit(1)
+    bench.d.clients[A].tasks[1].move(State.QUEUED)
+    with pytest.raises(AssertionError, match="is QUEUED, but kept among the ASSIGNED"):
+        check_invariants(bench.d)

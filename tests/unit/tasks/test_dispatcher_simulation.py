@@ -1,4 +1,4 @@
-"""The dispatcher in a seeded simulation: clients, workers, loans, deaths, cancels, retries, gates, restarts.
+"""The dispatcher in a seeded simulation: clients, workers, loans, deaths, cancels, retries, restarts.
 
 Messages travel in order and take their time; a restart of the router loses some. Every submitted task must end exactly
 once, in a way that is allowed for it, and nothing may be left in any table at the end.
@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 from tests.depth import deep
-from tests.unit.tasks.toy_gate import DelayGate
 from zcluster.base.types import MS, NEVER
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.actions import ToClient
@@ -33,7 +32,7 @@ CONTEXTS = [
         PROGRAMS[n % 2].key,
         tuple(data.key for data in DATA[: n % 4]),
         b"",
-        p.Options(retries=n % 3, backoff_ns=(n % 5) * MS, priority=n % 4, extra=(("delay_ms", n),) if n > 8 else ()),
+        p.Options(retries=n % 3, backoff_ns=(n % 5) * MS, priority=n % 4),
     )
     for n in range(12)
 ]
@@ -76,7 +75,7 @@ class SimulatedClient:
             self.lender.loaned.append(p.TaskId(self.number, self.last))
             self.loaned = self.last
             return
-        if not call["flags"] and not call["context"].options.retries and not call["context"].options.extra:
+        if not call["flags"] and not call["context"].options.retries:
             call["flags"] = p.LOANABLE
         self.send([call], 0)
 
@@ -282,7 +281,7 @@ class World:
         """The first one, or the next. What was on its way is lost, or not."""
         policy = self.rng.choice(["round_robin", "random", "least_loaded", "power_of_two"])
         make = [make_policy(policy, self.rng) for _ in range(2)]
-        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX, gates={"delay_ms": DelayGate})
+        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX)
         self.sequences: dict[int, int] = {}
         self.joined: set[int] = set()
         self.verdicts.clear()
@@ -311,7 +310,7 @@ class World:
             pass  # it will be asked who it is
         elif kind == "submit":
             self.dispatcher.learn(client.number, rest[0], rest[1])
-            self.dispatcher.submit(client.number, rest[2], [None] * len(rest[2]), self.now, rest[3])
+            self.dispatcher.submit(client.number, rest[2], [None] * len(rest[2]), rest[3])
         elif kind == "forget":
             self.dispatcher.forget(client.number, rest[0])
         else:
@@ -362,7 +361,7 @@ class World:
             self.dispatcher.worker_leaving(worker.key, worker.running, self.now)
             self.verdicts.append((self.now + 20 * MS, worker, self.rng.random() < 0.7))
         else:
-            self.dispatcher.stop_expecting(worker.name, self.now)
+            self.dispatcher.stop_expecting(worker.name)
         fresh = self.workers[worker.name] = SimulatedWorker(self, worker.name)
         fresh.inbox.append(("who",))
 
@@ -440,7 +439,6 @@ def left_over(dispatcher: Dispatcher) -> dict[str, Any]:
         "known": {key for worker in dispatcher.workers.values() for key in worker.known},
         "queue": (queue.queued, queue.in_backoff, any(queue._lines.values()), queue._backoffs),
         "place": (place.occupied, place.unannounced, place.prefetching, place._runners),
-        "gates": (dispatcher.gates.held, dispatcher.gates._passages),
         "out": (out._deferred, out._workers, out._clients),
         "recovery": (recovery.reported, recovery.awaiting_reports, recovery._orphans, recovery._orphan_bytes),
         "cache": (cache.definitions, cache.contexts, cache._users),

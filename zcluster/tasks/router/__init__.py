@@ -11,7 +11,6 @@ of modules below touches sockets, processes or the clock.
                        user_policy    asks the process that runs a user's balancing policy
     decisions          task           the task record, its states and the table of transitions. Start here
                        dispatcher     events in, `actions` out
-                       gates          the seam for task options: hold a task ahead of the queue
                        queue          the order of tasks, and the clients' credit
                        placement      which workers can take a task; `policy` chooses among them
                        definitions    the definition cache

@@ -135,7 +135,7 @@ class Backend(PeerSocket):
 
     def _expected_died(self, name: str) -> None:
         self._unwatch_expected(name)
-        self.dispatcher.stop_expecting(name, time.monotonic_ns())
+        self.dispatcher.stop_expecting(name)
 
     def _unwatch_expected(self, name: str) -> None:
         watch = self._expected.pop(name, None)

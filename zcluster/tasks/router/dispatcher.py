@@ -15,7 +15,7 @@ Sockets, the evidence that a process is dead or stopped, and the workers' runnin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from itertools import chain
 from typing import Final
 
@@ -25,7 +25,6 @@ from zcluster.tasks.protocol import ANSWERED, LOANED, LOST, NO_RERUN, RESUBMITTE
 from zcluster.tasks.router.accounts import Accounts
 from zcluster.tasks.router.actions import Actions, ToWorker
 from zcluster.tasks.router.definitions import DefinitionCache
-from zcluster.tasks.router.gates import GATES, Gate, Gates
 from zcluster.tasks.router.loans import Loans
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
@@ -58,7 +57,6 @@ class Dispatcher:
         busy: chooses among the workers that may prefetch more.
         queue_max: maximum number of tasks waiting in the router.
         attempts_max: a task is given up when this many processes have died under it.
-        gates: gate factories by option name.
     """
 
     STARTED_NS: Final = 5 * MS
@@ -66,20 +64,11 @@ class Dispatcher:
     CLEAN_NS: Final = 10_000 * MS
     """Definitions and output from before a router restart are kept this long for clients to come back."""
 
-    def __init__(
-        self,
-        idle: Policy,
-        busy: Policy,
-        *,
-        queue_max: int,
-        attempts_max: int,
-        gates: Mapping[str, Callable[[], Gate]] = GATES,
-    ) -> None:
+    def __init__(self, idle: Policy, busy: Policy, *, queue_max: int, attempts_max: int) -> None:
         self.clients: dict[int, Client] = {}
         self.workers: dict[int, Worker] = {}
         self.cache = DefinitionCache()
         self.accounts = Accounts()
-        self.gates = Gates(gates)
         self.placement = Placement(idle, busy)
         self.recovery = RouterRecovery()
         self._out = Outgoing()
@@ -188,12 +177,7 @@ class Dispatcher:
 
     # -- submitting ---------------------------------------------------------------------------------------------------
     def submit(
-        self,
-        client_id: int,
-        submissions: Iterable[p.Submission],
-        buffers: Iterable[Buffers],
-        now: Nanoseconds,
-        lender: str = "",
+        self, client_id: int, submissions: Iterable[p.Submission], buffers: Iterable[Buffers], lender: str = ""
     ) -> None:
         """Accept a client's tasks. A task that refers to an unknown key fails as LOST."""
         client = self.clients[client_id]
@@ -215,15 +199,14 @@ class Dispatcher:
             if context is None or function not in definitions:
                 self._out.finish_unknown(task)
             elif flags & RESUBMITTED:
-                self._resubmit(task, now)
-            elif not context.options.extra or self.gates.admit(task, now):
-                if flags & p.AHEAD:
-                    queue.put_back([task])
-                else:
-                    queue.append(task)
+                self._resubmit(task)
+            elif flags & p.AHEAD:
+                queue.put_back([task])
+            else:
+                queue.append(task)
         self._grants.submitted(client, new, len(self.clients))
 
-    def _resubmit(self, task: Task, now: Nanoseconds) -> None:
+    def _resubmit(self, task: Task) -> None:
         """Match a resubmitted task with what the workers know of it. It is queued only if they can know nothing."""
         worker = self.recovery.reported.pop(task.id, None)
         orphan = self.recovery.pop_orphan(task.id)
@@ -240,9 +223,9 @@ class Dispatcher:
             task.move(AWAITING_REPORTS)
             self.recovery.awaiting_reports[task.id] = task
         else:
-            self._place_unreported(task, now)
+            self._place_unreported(task)
 
-    def _place_unreported(self, task: Task, now: Nanoseconds) -> None:
+    def _place_unreported(self, task: Task) -> None:
         """Decide on a resubmitted or loaned task that no worker has reported."""
         lender, task.lender = self.loans.lender(task), ""
         dead = self.loans.pop_death(task.id)
@@ -254,7 +237,7 @@ class Dispatcher:
             self._out.finish(task, LOST, LOST_IN_RESTART)
         elif task.cancel:
             self._complete_cancel(task)
-        elif self.gates.admit(task, now):
+        else:
             self.queue.put_back([task])
 
     # -- cancelling ---------------------------------------------------------------------------------------------------
@@ -305,10 +288,10 @@ class Dispatcher:
         """Note that a worker of an earlier router is alive. Resubmitted tasks wait for its report."""
         self.recovery.expect(name, running, now)
 
-    def stop_expecting(self, name: str, now: Nanoseconds) -> None:
+    def stop_expecting(self, name: str) -> None:
         """Note that an expected worker has reported or died."""
         for task in self.recovery.stop_expecting(name):
-            self._place_unreported(task, now)
+            self._place_unreported(task)
 
     def worker_joined(
         self, key: int, name: str, held: Iterable[TaskId], now: Nanoseconds, known: Iterable[bytes] = ()
@@ -342,7 +325,7 @@ class Dispatcher:
             self.recovery.reported.pop(task_id, None)
         self._take_back(list(before.values()), now)
         self.placement.update(worker)
-        self.stop_expecting(name, now)
+        self.stop_expecting(name)
 
     def _adopt(self, worker: Worker, task_id: TaskId, is_new: bool) -> Task:
         """Return the record for a reported task that was not assigned to this worker."""
@@ -494,7 +477,6 @@ class Dispatcher:
             del self.recovery.awaiting_reports[task.id]
         elif task.state in (QUEUED, BACKOFF):
             self.queue.remove(task)
-        # A WAITING task leaves its gate through `Task.on_exit`.
 
     def _take_from(self, worker: Worker, tasks: list[Task]) -> None:
         """Remove tasks from a worker without waiting for its consent, and recall them in case they have not started."""
@@ -522,9 +504,6 @@ class Dispatcher:
     # -- the end of a turn, and timers --------------------------------------------------------------------------------
     def take(self, now: Nanoseconds) -> Actions:
         """Assign tasks and grant credit. Return everything that is to be sent."""
-        if self.gates.held:
-            for task in self.gates.release(now):
-                self.queue.append(task)
         self.queue.hand_out(now)
         for client in self._grants.grant(self._backlog(), len(self.clients)):
             self._out.mark_client(client)
@@ -533,25 +512,23 @@ class Dispatcher:
         return self._out.take(self.workers, self.clients, now)
 
     def _backlog(self) -> int:
-        return self.queue.queued + self.queue.in_backoff + len(self.gates.held)
+        return self.queue.queued + self.queue.in_backoff
 
     def deadline(self, now: Nanoseconds) -> None:
-        """Run the timers that are due, apart from those of the queue and the gates, which `take` runs."""
+        """Run the timers that are due, apart from those of the queue, which `take` runs."""
         if now >= self._out.deferred_until:
             self._out.flush_deferred()
         if now >= self._clean_at:
             self._clean()
         if now >= self.recovery.deadline:
             for task in self.recovery.overdue(now):
-                self._place_unreported(task, now)
+                self._place_unreported(task)
 
     def next_deadline(self) -> Nanoseconds:
         """Return when to call `deadline` and `take` even if nothing happens."""
         due = min(self.recovery.deadline, self._out.deferred_until, self._clean_at)
         if self.queue.in_backoff:
             due = min(due, self.queue.next_due())
-        if self.gates.held:
-            due = min(due, self.gates.next_deadline())
         return due if self.queue.queued else min(due, self.placement.next_stuck())
 
     # -- which tasks have started -------------------------------------------------------------------------------------

@@ -138,10 +138,9 @@ class Frontend(PeerSocket):
             buffers = p.split_buffers([task.buffer_count for task in body.tasks], message[1:])
         if body.definitions or body.contexts:
             self.dispatcher.learn(peer.id, body.definitions, body.contexts)
-        now = time.monotonic_ns()
-        self.dispatcher.submit(peer.id, body.tasks, buffers, now, body.lender)
+        self.dispatcher.submit(peer.id, body.tasks, buffers, body.lender)
         if body.lender:  # the loaned task may be late because its worker is stopped
-            self._backend.check_stopped(now)
+            self._backend.check_stopped(time.monotonic_ns())
         if body.forgotten:
             self.dispatcher.forget(peer.id, body.forgotten)
 

@@ -12,7 +12,6 @@ from zcluster.tasks.router.task import (
     AWAITING_REPORTS,
     BACKOFF,
     QUEUED,
-    WAITING,
     WITH_WORKER,
     State,
     Task,
@@ -38,8 +37,6 @@ def check_invariants(dispatcher: Dispatcher) -> None:
 
 def _containers(dispatcher: Dispatcher) -> Iterator[tuple[Task, tuple[State, ...]]]:
     """Yield each task of each container, with the states that the container allows."""
-    for task in dispatcher.gates.held.values():
-        yield task, (WAITING,)
     for task in dispatcher.queue:
         yield task, (QUEUED, BACKOFF)
     for task in dispatcher.recovery.awaiting_reports.values():

@@ -1,8 +1,8 @@
 """The dispatcher's records: a task with its state, and the clients and workers that hold tasks. Pure.
 
-    NEW --> WAITING --> QUEUED <--> ASSIGNED --> FINISHED      the client gets a result
-     |      (a gate)      ^          |    |
-     |                    '- BACKOFF'     '--> ABANDONED --> DROPPED
+    NEW --> QUEUED <--> ASSIGNED --> FINISHED      the client gets a result
+     |        ^          |    |
+     |        '- BACKOFF'     '--> ABANDONED --> DROPPED
      '--> AWAITING_REPORTS   (after a router restart)
 
 The diagram shows the main paths; `TRANSITIONS` is complete. `Task.move` is the only code that changes a state, and
@@ -11,7 +11,7 @@ The diagram shows the main paths; `TRANSITIONS` is complete. `Task.move` is the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final
 
@@ -24,7 +24,6 @@ class State(IntEnum):
     """The stage of a task's life. (An `IntEnum` hashes in C, which matters at three moves a task.)"""
 
     NEW = auto()  # being submitted; no task stays here between two events
-    WAITING = auto()  # held by a gate, in `Gates`
     QUEUED = auto()  # ready for a worker, in `Queue`
     BACKOFF = auto()  # pausing before a retry, in `Queue`
     AWAITING_REPORTS = auto()  # resubmitted after a restart; a worker that has not reported yet may have it
@@ -34,14 +33,13 @@ class State(IntEnum):
     DROPPED = auto()  # ended without a result: it was cancelled, or no client waits for it
 
 
-NEW, WAITING, QUEUED, BACKOFF, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED, DROPPED = State
+NEW, QUEUED, BACKOFF, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED, DROPPED = State
 
 TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
-    NEW: frozenset({WAITING, QUEUED, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED}),
-    WAITING: frozenset({QUEUED, FINISHED, DROPPED}),
+    NEW: frozenset({QUEUED, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED}),
     QUEUED: frozenset({ASSIGNED, FINISHED, DROPPED}),
     BACKOFF: frozenset({QUEUED, FINISHED, DROPPED}),
-    AWAITING_REPORTS: frozenset({WAITING, QUEUED, ASSIGNED, FINISHED, DROPPED}),
+    AWAITING_REPORTS: frozenset({QUEUED, ASSIGNED, FINISHED, DROPPED}),
     ASSIGNED: frozenset({QUEUED, BACKOFF, ABANDONED, FINISHED, DROPPED}),
     ABANDONED: frozenset({DROPPED}),
     FINISHED: frozenset(),
@@ -67,7 +65,6 @@ class Task:
         client: None in the states WITHOUT_CLIENT.
         worker: set in the states WITH_WORKER.
         context: None if the task is known only from a worker's report.
-        on_exit: called once, when the task loses its client.
     """
 
     __slots__ = (
@@ -85,7 +82,6 @@ class Task:
         "id",
         "label",
         "lender",
-        "on_exit",
         "retried",
         "start_reported",
         "state",
@@ -120,7 +116,6 @@ class Task:
         self.label = 0  # the id that users see; see `Dispatcher.label`
         self.start_reported = False  # the client has been told that it runs
         self.lender = ""  # name of the worker that may have received it under a loan
-        self.on_exit: Callable[[Task], None] | None = None
 
     def move(self, state: State, worker: Worker | None = None) -> None:
         """Change the state. `worker` is required for the states WITH_WORKER. The caller updates the containers."""
@@ -129,8 +124,6 @@ class Task:
         if state in WITHOUT_CLIENT and self.client is not None:
             del self.client.tasks[self.id.number]
             self.client, self.arguments, self.buffers = None, b"", None
-            if self.on_exit is not None:
-                self.on_exit(self)
 
     def retry(self) -> bool:
         """Use up one retry and set the backoff. Return False if none is left, or the task must not run again."""
