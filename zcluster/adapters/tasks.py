@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator, Sized
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from itertools import compress, islice
+from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
@@ -33,6 +33,7 @@ from zcluster.adapters.results import (
 )
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
+from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.protocol import NO_RERUN, Options
 from zcluster.tasks.shipping import payload
@@ -370,7 +371,7 @@ class AdapterMap:
 
     def __init__(self, backend: AdapterBackend, request: MapRequest) -> None:
         self._backend = backend
-        self._request = request._replace(iterables=())  # `_items` alone keeps the inputs
+        self._request = request._replace(iterables=())  # `_unsent` alone keeps the inputs
         self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
         iterables, buffersize = request.iterables, request.buffersize
         workers = max(1, backend.count_workers())
@@ -379,18 +380,14 @@ class AdapterMap:
         if request.options.retries:  # retries apply to each call
             size = 1
         self._in_flight_max = CHUNKS_IN_FLIGHT * workers if buffersize is None else max(1, buffersize // size)
-        self._size = size if buffersize is None else min(size, buffersize)
-        self._items: Iterator[tuple[Any, ...]] = zip(*iterables, strict=False)
+        self._unsent = iter(Chunker(zip(*iterables, strict=False), min(size, buffersize or size)))
         self._chunks: deque[Chunk] = deque()
         self.items_done = 0
         self._submit_chunks(None if request.every and buffersize is None else self._in_flight_max)
 
     def _submit_chunks(self, limit: int | None) -> None:
         """Submit chunks until `limit` are in flight. None submits the whole input."""
-        while limit is None or len(self._chunks) < limit:
-            items = list(islice(self._items, self._size))
-            if not items:
-                return
+        while (limit is None or len(self._chunks) < limit) and (items := next(self._unsent, None)):
             self._chunks += self._backend.submit_chunks(self._request, items)
 
     def results(self) -> Iterator[Any]:

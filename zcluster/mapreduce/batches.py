@@ -13,11 +13,10 @@ import time
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Final
 
+from zcluster.tasks.client.chunks import size_for_duration
 from zcluster.tasks.shipping.payload import ATOMS
 
 TASK_S: Final = 0.5
-GROWTH: Final = 16
-"""A batch has at most this many times the items of the last one that finished."""
 BATCH_BYTES_MAX: Final = 8 << 20
 ITEM_BYTES: Final = 48
 READ_S: Final = 1.0
@@ -62,7 +61,7 @@ class Batches:
 
     def record(self, items: int, seconds: float) -> None:
         """Size the next batches by a task that has finished."""
-        self._wanted = max(1, min(self._items_max, GROWTH * items, int(items * TASK_S / max(seconds, 1e-6))))
+        self._wanted = size_for_duration(TASK_S, max(seconds, 1e-6) / items, items, self._items_max)
 
     def __iter__(self) -> Iterator[Batch]:
         first = 0

@@ -1,7 +1,6 @@
 """`map` on a cluster: many small calls in few tasks.
 
-Items are grouped into chunks of about CHUNK_NS of work, based on the measured time per item. A chunk never exceeds a
-fair share of the remaining items, so that the workers finish together. A few chunks per worker are in flight at a time.
+Items are grouped into chunks (`chunks`). A few chunks per worker are in flight at a time.
 If the caller asks for small chunks, AHEAD_NS of work is in flight instead, and it is refilled in batches.
 
 Built-in collections are submitted in the background, whether or not the results are consumed. Other iterables, and all
@@ -15,13 +14,14 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import nullcontext
-from itertools import chain, islice, repeat
+from itertools import chain, repeat
 from typing import Any, Final, cast
 
 from zcluster.base.types import MS
 from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
+from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
@@ -30,15 +30,11 @@ from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.program import Program
 
-CHUNK_NS: Final = 8 * MS
-ITEMS_MAX: Final = 32_768
 CHUNK_BYTES: Final = 4 << 20
 FIXED_CHUNK_BYTES: Final = 256 << 20
 """A chunk ends early at this size, since each call has its own copy even of an argument that all calls share."""
 CHUNK_COST_NS: Final = 20_000
 """The approximate overhead of a chunk."""
-GROWTH: Final = 16
-"""A chunk is at most this many times as large as any before it, because early measurements are unreliable."""
 CHUNKS_PER_WORKER: Final = 3
 SINGLE_PER_WORKER: Final = 16
 """Tasks in flight per worker when each call is its own task, and durations are not measured."""
@@ -155,7 +151,7 @@ class Chunk:
         if not self.flags & CHUNK:
             return [value], {}
         nanoseconds, results, failures = value
-        self.owner.measured(nanoseconds, len(results))
+        self.owner.chunker.measured(nanoseconds, len(results))
         return results, failures
 
 
@@ -182,48 +178,27 @@ class Map:
         self.single = self.batched and len(iterables) == 1
         self._on_chunk_done = on_chunk_done
         self._link, self.files = link, link.files
-        self._fixed = request.chunksize if self.batched else 1
         self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
         self._buffersize = buffersize
         self._only_ranges = all(type(iterable) is range for iterable in iterables)
         if request.every and buffersize is None and not self._only_ranges:
             iterables = (list(iterables[0] if self.single else zip(*iterables, strict=False)),)
-            self._items: Iterator[Any] = iter(iterables[0])
+            items: Iterator[Any] = iter(iterables[0])
         else:
-            self._items = iter(iterables[0]) if self.single else zip(*iterables, strict=False)
+            items = iter(iterables[0]) if self.single else zip(*iterables, strict=False)
         plain = all(type(iterable) in _PLAIN for iterable in iterables)
         self._eager = plain and on_chunk_done is None and buffersize is None
-        self._left = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
+        length = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
+        self.chunker = Chunker(items, request.chunksize if self.batched else 1, length)
         self._exhausted = False
-        self._put_back: list[Any] = []  # items that were read but did not fit into their chunk
         self._chunks: deque[Chunk] = deque()
         self._unread = 0  # the number of items in `_chunks`
         self._in_flight = 0
-        self._item_ns: float | None = None
-        self._largest = 1
         self._failure: BaseException | None = None
         self.items_done = 0
         self.pump()
 
-    # -- chunking -----------------------------------------------------------------------------------------------------
-    def measured(self, nanoseconds: int, items: int) -> None:
-        if items:
-            each = max(1.0, nanoseconds / items)
-            self._item_ns = each if self._item_ns is None else (self._item_ns + each) / 2
-
-    def _size(self) -> int:
-        if self._fixed is not None:
-            return self._fixed
-        size = 1
-        if self._item_ns is not None:
-            size = max(1, min(int(CHUNK_NS / self._item_ns), GROWTH * self._largest, ITEMS_MAX))
-        for items in (self._left, self._buffersize):
-            if items is not None:
-                # Smaller chunks balance the end better, but are not worth their messages if little work remains.
-                is_little = self._item_ns is not None and items * self._item_ns < CHUNK_NS and self._buffersize is None
-                size = min(size, max(1, items // (self._link.sender.workers * (1 if is_little else 2))))
-        return size
-
+    # -- submitting ---------------------------------------------------------------------------------------------------
     def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
         """Return the arguments of the task that makes the calls for `items`; see `calls.run_call`."""
         if not self.batched:
@@ -233,16 +208,16 @@ class Map:
         calls: Any = payload.Singles(items) if self.single else items
         values = items if self.single else chain.from_iterable(items)
         if not self._only_ranges and not payload.ATOMS.issuperset(map(type, values)):
-            bytes_max = CHUNK_BYTES if self._fixed is None else FIXED_CHUNK_BYTES
+            bytes_max = CHUNK_BYTES if self.chunker.fixed is None else FIXED_CHUNK_BYTES
             calls = payload.Separate(list(zip(items)) if self.single else items, bytes_max)
         # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.
-        return (calls,) if self._fixed is None else (calls, payload.ONE_CALLABLE)
+        return (calls,) if self.chunker.fixed is None else (calls, payload.ONE_CALLABLE)
 
     def _in_flight_target(self) -> int:
         """Return how many chunks should be in flight."""
         each = CHUNKS_PER_WORKER if self.batched else SINGLE_PER_WORKER
-        if self._fixed is not None and self._item_ns is not None:
-            chunk_ns = self._item_ns * self._fixed + CHUNK_COST_NS
+        if self.chunker.fixed is not None and self.chunker.item_ns is not None:
+            chunk_ns = self.chunker.item_ns * self.chunker.fixed + CHUNK_COST_NS
             each = max(each, min(int(AHEAD_NS / chunk_ns), CHUNKS_PER_WORKER_MAX))
         return each * self._link.sender.workers
 
@@ -256,38 +231,28 @@ class Map:
             while not self._exhausted and self._in_flight < target:
                 if self._in_flight and self._link.is_loaded():
                     break
-                size = self._size()
+                size = self.chunker.next_size(self._link.sender.workers, self._buffersize)
                 if self._buffersize is not None:
                     size = min(size, self._buffersize - self._unread)
                 if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * target):
                     break
-                self._largest = max(self._largest, size)
                 self._read(size)
             self._link.flush()
 
     def _read(self, size: int) -> None:
         """Submit up to `size` items. The input is exhausted when it yields none; its exception is raised later."""
-        items = self._put_back[:size]
-        del self._put_back[:size]
-        try:
-            items.extend(islice(self._items, size - len(items)))  # keeps the items read before an exception
-        except Exception as error:
-            self._items, self._failure = iter(()), error
+        items = self.chunker.read(size)
         if not items:
             self._exhausted = True
             return
         try:
             chunks = self._pickled(items)
-            taken = sum(chunk.count for chunk in chunks)
-            self._put_back[:0] = items[taken:]
-            del items[taken:]
+            self.chunker.put_back(items[sum(chunk.count for chunk in chunks) :])
             with self._link.channel.lock:
                 if not self._exhausted:  # not cancelled meanwhile
                     self._put(chunks)
         except Exception as error:  # a closed pool
             self._exhausted, self._failure = True, error
-        if self._left is not None:
-            self._left -= len(items)
 
     def _put(self, chunks: list[Chunk]) -> None:
         for chunk in chunks:
@@ -320,7 +285,7 @@ class Map:
         self._in_flight -= 1
         self.items_done += chunk.count
         if self._eager and not self._exhausted:
-            if self._item_ns is None or chunk.count >= self._largest:
+            if self.chunker.item_ns is None or chunk.count >= self.chunker.largest:
                 chunk.decode()
             self.pump()
         if self._on_chunk_done is not None:
@@ -353,6 +318,8 @@ class Map:
             return self._chunks[0]
         if self._failure is not None:
             raise self._failure
+        if self.chunker.failure is not None:
+            raise self.chunker.failure
         return None
 
     def take(self) -> tuple[list[Any], BaseException | None]:

@@ -11,6 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.progress import bar
 
 
@@ -25,8 +26,7 @@ def submitting_map(
 ) -> Iterator[Any]:
     """Submit one task for each chunk, `buffersize` ahead of the results or all at once, and yield results in order."""
     deadline = None if timeout is None else time.monotonic() + timeout
-    items = zip(*iterables, strict=False)
-    chunks = iter(lambda: list(islice(items, chunksize)), [])
+    chunks = Chunker(zip(*iterables, strict=False), chunksize)
     submissions = ((submit(partial(_call_each, function), chunk), len(chunk)) for chunk in chunks)
     pending = deque(islice(submissions, buffersize))
     total = sum(count for _, count in pending) if buffersize is None else None

@@ -1,0 +1,86 @@
+"""Cut the items of a `map` into chunks, each of which travels as one task. No I/O.
+
+A chunk has a fixed size, or else about CHUNK_NS of work, based on the measured time per item. Such a chunk never
+exceeds a fair share of the remaining items, so that the workers finish together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final
+
+from zcluster.base.types import MS
+
+CHUNK_NS: Final = 8 * MS
+ITEMS_MAX: Final = 32_768
+GROWTH: Final = 16
+"""A chunk is at most this many times as large as an earlier one, because early measurements are unreliable."""
+
+
+def size_for_duration(duration: float, item_duration: float, earlier_size: int, size_max: int) -> int:
+    """Return how many items take about `duration`: at least one, and within GROWTH and `size_max`."""
+    return max(1, min(int(duration / item_duration), GROWTH * earlier_size, size_max))
+
+
+class Chunker:
+    """Reads an input chunk by chunk. Iterate over it for chunks of the fixed size, or call `next_size` and `read`.
+
+    Args:
+        fixed: the size of every chunk. None means that it follows from `measured`.
+        length: the number of items, if it is known.
+    Attributes:
+        item_ns: the smoothed time per item, once it has been measured.
+        largest: the greatest size that `read` was asked for.
+        failure: the exception that ended the input.
+    """
+
+    def __init__(self, items: Iterator[Any], fixed: int | None, length: int | None = None) -> None:
+        self.fixed = fixed
+        self.item_ns: float | None = None
+        self.largest = 1
+        self.failure: Exception | None = None
+        self._items = items
+        self._left = length
+        self._put_back: list[Any] = []
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield chunks of the fixed size, and raise an exception of the input at once."""
+        return iter(lambda: list(islice(self._items, self.fixed)), [])
+
+    def measured(self, nanoseconds: int, items: int) -> None:
+        """Note how long the calls of a chunk took."""
+        if items:
+            each = max(1.0, nanoseconds / items)
+            self.item_ns = each if self.item_ns is None else (self.item_ns + each) / 2
+
+    def next_size(self, workers: int, buffersize: int | None) -> int:
+        """Return the size for the next chunk. `buffersize`: see `MapRequest`."""
+        if self.fixed is not None:
+            return self.fixed
+        size = 1 if self.item_ns is None else size_for_duration(CHUNK_NS, self.item_ns, self.largest, ITEMS_MAX)
+        for items in (self._left, buffersize):
+            if items is not None:
+                # Smaller chunks balance the end better, but are not worth their messages if little work remains.
+                is_little = self.item_ns is not None and items * self.item_ns < CHUNK_NS and buffersize is None
+                size = min(size, max(1, items // (workers * (1 if is_little else 2))))
+        return size
+
+    def read(self, size: int) -> list[Any]:
+        """Return up to `size` items; none at the end. An exception ends the input, and is kept in `failure`."""
+        self.largest = max(self.largest, size)
+        items = self._put_back[:size]
+        del self._put_back[:size]
+        try:
+            items.extend(islice(self._items, size - len(items)))  # keeps the items read before an exception
+        except Exception as error:
+            self._items, self.failure = iter(()), error
+        if self._left is not None:
+            self._left -= len(items)
+        return items
+
+    def put_back(self, items: list[Any]) -> None:
+        """Take back the last items of `read`, which did not fit into their chunk."""
+        self._put_back[:0] = items
+        if self._left is not None:
+            self._left += len(items)
