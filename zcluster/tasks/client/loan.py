@@ -28,7 +28,8 @@ that worker.
     the client           it registers a task, closes, or has let the router forget the function or context
 
 A loan survives the router's death. There are no loans in portable mode or without direct answers (`direct`).
-This file is the client's side. The others are `worker.loans`, `worker.runner.Borrower` and `router.loans`.
+In each process one object owns the loans: `Loans` here, in `router.loans` and in `worker.loans` (with a `RunnerLoan`
+for each runner), and `Borrower` in `worker.runner`.
 """
 
 from __future__ import annotations

@@ -54,8 +54,8 @@ class Loans:
     def maybe_lend(self, loan: p.Loan) -> None:
         """Lend the current runner once it is idle. If that fails, the client keeps submitting through the router."""
         runner = self._runners.current
-        if runner is not None and runner.borrower:
-            runner.end_loan()  # the client has changed its function or context, or it is another client's turn
+        if runner is not None and runner.loan.borrower:
+            runner.loan.shut()  # the client has changed its function or context, or it is another client's turn
         if runner is None or runner.busy or self._inbox.tasks or self._answers is None:
             return
         self.requested = None
@@ -67,19 +67,19 @@ class Loans:
                 return
             offer = p.pack(p.LOAN, p.LoanOffer(self._worker, loan.function, loan.context))
             if not self._answers.tell(loan.client, offer):
-                runner.end_loan()
+                runner.loan.shut()
 
     def end_all(self) -> None:
         self.requested = None
         for runner in self._runners.all():
-            runner.end_loan()
+            runner.loan.shut()
 
     def register(self, task: Task) -> None:
         """Take a loaned task that its client has also submitted to the router. This ends the loan."""
         task_id = task.assignment.id
-        lent = next((runner for runner in self._runners.all() if runner.borrower == task_id.client), None)
+        lent = next((runner for runner in self._runners.all() if runner.loan.borrower == task_id.client), None)
         if lent is not None:
-            lent.end_loan()
+            lent.loan.shut()
         kept = self._unregistered.get(task_id.client)
         if kept is not None and kept.outcome.result.id == task_id:
             del self._unregistered[task_id.client]
@@ -93,12 +93,12 @@ class Loans:
     def keep_results(self, runner: RunnerProcess) -> None:
         """Keep a runner's `unregistered` results until their tasks are registered, and pass on their output."""
         if output := runner.output.read(partial=True):
-            self._relay.forward(runner.output, output, runner.loaned_task or runner.likely_writer())
-        for outcome in runner.unregistered:
+            self._relay.forward(runner.output, output, runner.loan.placeholder or runner.likely_writer())
+        for outcome in runner.loan.unregistered:
             client = outcome.result.id.client
             self._unregistered.pop(client, None)
             self._unregistered[client] = _Unregistered(runner.program.key, outcome)
-        runner.unregistered = []
+        runner.loan.unregistered = []
         if len(self._unregistered) > UNREGISTERED_MAX:
             self._unregistered.popitem(last=False)
 
@@ -107,8 +107,8 @@ class Loans:
         running = self._record.running()
         if runner is not self._runners.current or running is None:
             return
-        if running.client == runner.borrower and running not in runner.held:
-            runner.unregistered.append(Outcome(p.RunResult(running, ending.status, ending.text.encode())))
+        if running.client == runner.loan.borrower and running not in runner.held:
+            runner.loan.unregistered.append(Outcome(p.RunResult(running, ending.status, ending.text.encode())))
             self.keep_results(runner)
 
     def forget(self, keys: list[bytes]) -> None:

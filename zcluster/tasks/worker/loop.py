@@ -115,7 +115,7 @@ class Worker:
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> int:
         """Run until the worker is asked to stop and its runners have finished. Returns: the exit code."""
-        while self._exit_code is None or any(runner.held or runner.borrower for runner in self._runners.all()):
+        while self._exit_code is None or any(runner.held or runner.loan.borrower for runner in self._runners.all()):
             self._turn(self._next_deadline())
         self._shut_down()
         return self._exit_code
@@ -279,7 +279,7 @@ class Worker:
         if runner.dropped:
             self._inbox.put_back(runner.dropped)
             runner.dropped = []
-        if runner.unregistered:
+        if runner.loan.unregistered:
             self._loans.keep_results(runner)
         if runner.pid != previous_pid:
             self._on_runner_start(runner)
@@ -396,7 +396,7 @@ class Worker:
         self._inbox.tasks.clear()
         for runner in self._runners.all():
             runner.held.clear()
-            runner.borrower = 0
+            runner.loan.borrower = 0
 
     def _shut_down(self) -> None:
         """Wait a limited time for the last acknowledgement and for the runners to exit, then close the sockets."""

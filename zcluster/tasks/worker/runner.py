@@ -24,7 +24,7 @@ import socket
 import sys
 import termios
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -69,22 +69,52 @@ _namespace: Namespace | None = None
 
 
 class Borrower:
-    """The runner's side of a loan. `last_answer`: the latest result, if it was sent straight to the client."""
+    """The runner's side of a loan: it takes tasks from the client's socket, and accounts for their results."""
 
-    def __init__(self, loan: Batch, descriptor: int, connection: socket.socket) -> None:
-        self.number = loan.number
+    def __init__(
+        self, loan: Batch, descriptor: int, connection: socket.socket, record: RunningTask, answers: Answers
+    ) -> None:
+        self._batch_number = loan.number
         (placeholder,) = loan.tasks
-        self.client, self.function, self.context = placeholder.id.client, placeholder.function, placeholder.context
-        self.socket = socket.socket(fileno=descriptor)
-        self.last_answer: list[RunResult] = []
-        self._connection = connection.fileno()
+        self._client, self._function, self._context = placeholder.id.client, placeholder.function, placeholder.context
+        self._socket = socket.socket(fileno=descriptor)
+        self._connection, self._connection_descriptor = connection, connection.fileno()
+        self._record = record
+        self._answers = answers
+        self._last_answer: list[RunResult] = []  # the latest result, if it was sent straight to the client
         self._poll = select.poll()
         self._poll.register(connection, select.POLLIN)
         self._poll.register(descriptor, select.POLLIN)
 
     def is_next(self) -> bool:
         """Wait for a loaned task or the end of the loan. Return False if the worker has a message, which goes first."""
-        return all(descriptor != self._connection for descriptor, _ in self._poll.poll())
+        return all(descriptor != self._connection_descriptor for descriptor, _ in self._poll.poll())
+
+    def run_next(self, run: Callable[[Assignment, Buffers], tuple[RunResult, Buffers]]) -> bool:
+        """Run one task of the client. Return False if the socket has been shut, which ends the loan."""
+        message = self._socket.recv(rp.LOANED_TASK_BYTES_MAX)
+        if not message:
+            return False
+        loaned = rp.decode_loaned_task(message)
+        if loaned.id.client != self._client:
+            return True  # the sender's own loan has ended; it will register the task with the router
+        task = Assignment(loaned.id, self._function, self._context, loaned.arguments, loaned.flags)
+        result, buffers = run(task, None)
+        if result.status & ANSWERED:
+            self._last_answer = [result]
+            self._record.count_loaned(1, result.status != ANSWERED | RETURNED, result.duration_ns)
+            self._record.clear()
+        else:
+            self._last_answer = []
+            send(self._connection, encode(BatchResults(self._batch_number, False, False, [result])), buffers)
+            self._answers.tell(self._client, pack(REGISTER, Register(loaned.id.number)))
+        return True
+
+    def end(self, is_exiting: bool) -> None:
+        """Confirm the end of the loan. Include the last answer: it may be lost, or the client may be registering it."""
+        self._socket.close()
+        with suppress(OSError):  # the worker is gone
+            send(self._connection, encode(BatchResults(self._batch_number, True, is_exiting, self._last_answer)), None)
 
 
 class Runner:
@@ -128,7 +158,9 @@ class Runner:
         join_threads = True
         while not self._namespace.finished:
             if self._borrower is not None and self._borrower.is_next():
-                self._run_loaned(self._borrower)
+                if not self._borrower.run_next(self._run):
+                    self._borrower.end(self._namespace.finished)
+                    self._borrower = None
                 continue
             kind, body, buffers = rp.receive(self._connection)
             if kind not in (rp.PLAIN, rp.LOAN):
@@ -138,7 +170,8 @@ class Runner:
             if batch.cache_bytes != self._cache.offset or batch.generation != self._cache.generation:
                 self._read_cache(batch)
             if kind == rp.LOAN and buffers:
-                self._borrower = Borrower(batch, buffers[0], self._connection)
+                assert self._answers is not None
+                self._borrower = Borrower(batch, buffers[0], self._connection, self._record, self._answers)
             elif len(batch.tasks) > 1:
                 self._run_all(batch)
             else:
@@ -146,7 +179,7 @@ class Runner:
             if self._borrower is not None:  # the worker does not clear the record during a loan
                 self._record.clear()
         if self._borrower is not None:
-            self._end_loan(self._borrower)
+            self._borrower.end(self._namespace.finished)
         return join_threads
 
     def _run_one(self, batch: Batch, buffers: Buffers) -> None:
@@ -156,38 +189,6 @@ class Runner:
             encode(BatchResults(batch.number, True, self._namespace.finished, [result])),
             result_buffers,
         )
-
-    def _run_loaned(self, borrower: Borrower) -> None:
-        """Run one task from the borrower, or end the loan if its socket has been shut."""
-        message = borrower.socket.recv(rp.LOANED_TASK_BYTES_MAX)
-        if not message:
-            self._end_loan(borrower)
-            return
-        loaned = rp.decode_loaned_task(message)
-        if loaned.id.client != borrower.client:
-            return  # the sender's own loan has ended; it will register the task with the router
-        task = Assignment(loaned.id, borrower.function, borrower.context, loaned.arguments, loaned.flags)
-        result, result_buffers = self._run(task, None)
-        if result.status & ANSWERED:
-            borrower.last_answer = [result]
-            self._record.count_loaned(1, result.status != ANSWERED | RETURNED, result.duration_ns)
-            self._record.clear()
-            return
-        borrower.last_answer = []
-        send(self._connection, encode(BatchResults(borrower.number, False, False, [result])), result_buffers)
-        assert self._answers is not None
-        self._answers.tell(borrower.client, pack(REGISTER, Register(loaned.id.number)))
-
-    def _end_loan(self, borrower: Borrower) -> None:
-        """Confirm the end of a loan. Include the last answer: it may be lost, or the client may be registering it."""
-        self._borrower = None
-        borrower.socket.close()
-        with suppress(OSError):  # the worker is gone
-            send(
-                self._connection,
-                encode(BatchResults(borrower.number, True, self._namespace.finished, borrower.last_answer)),
-                None,
-            )
 
     def _run(self, task: Assignment, buffers: Buffers) -> tuple[RunResult, Buffers]:
         client, number, flags = task.id.client, task.id.number, task.flags

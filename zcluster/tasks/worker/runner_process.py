@@ -56,6 +56,59 @@ class Ending(msgspec.Struct, frozen=True, gc=False):
     text: str
 
 
+class RunnerLoan:
+    """The state of one runner's loans, in its worker. `loans` decides when one begins and ends.
+
+    Attributes:
+        borrower: the client that has the runner, until the runner confirms the end of the loan; or 0.
+        placeholder: stands for all tasks of the latest borrower, with their function and context.
+        batch: the batch number that the results of loaned tasks carry.
+        registered: held tasks that the runner has from its borrower, if at all.
+        unregistered: results that the router does not know. `RunnerProcess.receive` adds them; `loans` takes them.
+    """
+
+    def __init__(self) -> None:
+        self.borrower = 0
+        self.placeholder: Task | None = None
+        self.batch = 0
+        self.registered: set[p.TaskId] = set()
+        self.unregistered: list[Outcome] = []
+        self._socket: socket.socket | None = None
+
+    def open(self, batch: rp.Batch, path: str, connection: socket.socket) -> bool:
+        """Send the runner a socket that is bound to `path`. Return False if its connection is full. Raises: OSError."""
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        with ExitStack() as opened:
+            loan_socket = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+            loan_socket.bind(path)
+            share(path)
+            try:
+                rp.send_with_descriptors(connection, rp.LOAN + rp.encode(batch), [loan_socket.fileno()])
+            except BlockingIOError:
+                return False
+            opened.pop_all()
+        (placeholder,) = batch.tasks
+        self.borrower, self.placeholder = placeholder.id.client, Task(placeholder)
+        self.batch, self._socket = batch.number, loan_socket
+        return True
+
+    def shut(self) -> None:
+        """Shut the socket. The runner finishes the tasks that have arrived, and then confirms the end."""
+        if self._socket is not None:
+            with suppress(OSError):  # usually the borrower has removed the name
+                os.unlink(self._socket.getsockname())
+            self._socket.shutdown(socket.SHUT_RDWR)
+            self._socket.close()
+            self._socket = None
+
+    def finish(self) -> set[p.TaskId]:
+        """Note that the runner takes no further loaned task. Return the registered ones that it has not run."""
+        self.shut()
+        unrun, self.registered, self.borrower = self.registered, set(), 0
+        return unrun
+
+
 class RunnerProcess:
     """The worker's handle of a runner. Raises: OSError if the system is out of descriptors or memory.
 
@@ -68,13 +121,10 @@ class RunnerProcess:
         parent: a pidfd of the process that reports the runner's exit.
         ending: set if the worker has ended the run on purpose.
         kill_at: the end of the grace period of an interrupted task.
-        borrower: the client that has the runner on loan, until the runner confirms the end of the loan; or 0.
-        loaned_task: a placeholder for all tasks of the latest borrower, with their function and context.
 
-    `receive` appends to three lists, which the caller empties:
+    `receive` appends to two lists, which the caller empties:
         dropped: tasks that the runner has read but will not run.
         failed: runs that failed, each with its task if that is known.
-        unregistered: results of loaned tasks that the router does not know.
     """
 
     def __init__(self, program: p.Definition, record: RunningTask) -> None:
@@ -90,17 +140,12 @@ class RunnerProcess:
         self.closed = False
         self.ending: Ending | None = None
         self.kill_at: Nanoseconds = NEVER
-        self.borrower = 0
-        self.loaned_task: Task | None = None
+        self.loan = RunnerLoan()
         self.dropped: list[Task] = []
         self.failed: list[tuple[Task | None, FailedRun]] = []
-        self.unregistered: list[Outcome] = []
         self._record = record
         self._open_batches: OrderedDict[int, list[p.TaskId]] = OrderedDict()  # by number
         self._last_batch = 0
-        self._loan_socket: socket.socket | None = None
-        self._loan_batch = 0  # results of loaned tasks carry this batch number
-        self._registered: set[p.TaskId] = set()  # held tasks that the runner has from its borrower, if at all
         with ExitStack() as opened:
             self._cache = rp.CacheWriter(_memory_file("zcluster-definitions", opened))
             self._progress_file = _memory_file("zcluster-progress", opened)
@@ -136,7 +181,7 @@ class RunnerProcess:
     @property
     def busy(self) -> bool:
         """Whether the runner has an open batch or a borrower, and so may write to the running-task record."""
-        return bool(self._open_batches) or self.borrower != 0
+        return bool(self._open_batches) or self.loan.borrower != 0
 
     @property
     def descriptors(self) -> list[int]:
@@ -181,60 +226,37 @@ class RunnerProcess:
         Raises: OSError if the runner has ended or the socket cannot be bound.
         """
         cache = self._cache
-        if self.borrower or not {loan.function, loan.context} <= cache.known:
+        if self.loan.borrower or not {loan.function, loan.context} <= cache.known:
             return False
-        with suppress(FileNotFoundError):
-            os.unlink(path)
-        number = self._last_batch + 1
         placeholder = p.Assignment(p.TaskId(loan.client, 0), loan.function, loan.context, b"")
-        message = rp.LOAN + rp.encode(rp.Batch(number, cache.generation, cache.size, [placeholder]))
-        with ExitStack() as opened:
-            loan_socket = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-            loan_socket.bind(path)
-            share(path)
-            try:
-                rp.send_with_descriptors(self._connection, message, [loan_socket.fileno()])
-            except BlockingIOError:
-                return False
-            opened.pop_all()
-        self._last_batch = self._loan_batch = number
+        batch = rp.Batch(self._last_batch + 1, cache.generation, cache.size, [placeholder])
+        if not self.loan.open(batch, path, self._connection):
+            return False
+        self._last_batch = batch.number
         cache.mark_announced()
-        self.borrower, self._loan_socket, self.loaned_task = loan.client, loan_socket, Task(placeholder)
         return True
 
-    def end_loan(self) -> None:
-        """Shut the loan socket. The runner finishes the tasks that have arrived, and then confirms the end."""
-        if self._loan_socket is not None:
-            with suppress(OSError):  # usually the borrower has removed the name
-                os.unlink(self._loan_socket.getsockname())
-            self._loan_socket.shutdown(socket.SHUT_RDWR)
-            self._loan_socket.close()
-            self._loan_socket = None
-
     def register(self, task: Task) -> None:
-        """Hold a task that the runner may have received from its borrower. Call `end_loan` first."""
+        """Hold a task that the runner may have received from its borrower. Shut the loan first."""
         self.held[task.assignment.id] = task
-        self._registered.add(task.assignment.id)
+        self.loan.registered.add(task.assignment.id)
 
     def _receive_loaned(self, finished: list[Finished], message: rp.BatchResults, buffers: rp.Buffers) -> None:
         for result in message.results:
-            self._registered.discard(result.id)
+            self.loan.registered.discard(result.id)
             if result.id in self.held:
                 self._match(finished, [self._record.uncount_loaned(result)], buffers)
             else:
-                self.unregistered.append(Outcome(result, buffers))
+                self.loan.unregistered.append(Outcome(result, buffers))
         if message.ended:
-            self.end_loan()
-            self.borrower = 0
-            self.dropped += self._release(self._registered)
-            self._registered.clear()
+            self.dropped += self._release(self.loan.finish())
 
     # -- taking tasks back --------------------------------------------------------------------------------------------
     def take_back(self) -> list[Task]:
         """Return the tasks that the runner has not started; it will not start them. Works after its death too."""
         tasks: list[Task] = []
-        if self.exit_code is not None and self._registered:
-            tasks += self._release(self._registered - {self._record.running()})
+        if self.exit_code is not None and self.loan.registered:
+            tasks += self._release(self.loan.registered - {self._record.running()})
         leave_body = None
         while True:
             try:
@@ -246,9 +268,7 @@ class RunnerProcess:
                 self._cache.mark_unread()
             elif kind == rp.LOAN and attached:
                 os.close(attached[0])
-                self.end_loan()
-                self.borrower = 0
-                tasks += self._release(self._registered)
+                tasks += self._release(self.loan.finish())
             elif kind == rp.LEAVE:
                 leave_body = bytes(body)
         if leave_body is not None:
@@ -284,11 +304,11 @@ class RunnerProcess:
                 self._on_notice(rp.decode_notice(body))
             elif kind == rp.FAILED:
                 run = rp.decode_failed_run(body)
-                self.failed.append((self.held.get(p.TaskId(run.client, run.number), self.loaned_task), run))
+                self.failed.append((self.held.get(p.TaskId(run.client, run.number), self.loan.placeholder), run))
             elif kind == rp.PLAIN:
                 message = rp.decode_results(body)
                 self.exiting = message.exiting
-                if message.batch == self._loan_batch:
+                if message.batch == self.loan.batch:
                     self._receive_loaned(finished, message, buffers)
                     continue
                 self._match(finished, message.results, buffers)
@@ -326,7 +346,7 @@ class RunnerProcess:
 
     def likely_writer(self) -> Task | None:
         """Return the task that has probably written the latest output: the running one, or else the next one."""
-        running, loaned = self._record.running(), self.loaned_task
+        running, loaned = self._record.running(), self.loan.placeholder
         if running is not None:  # the record may still name a task that has finished
             if running in self.held:
                 return self.held[running]
@@ -394,7 +414,7 @@ class RunnerProcess:
     def close(self) -> None:
         """Release all descriptors. If the runner is still alive, its parent then kills it."""
         self.closed = True
-        self.end_loan()
+        self.loan.shut()
         self._connection.close()
         self._runner_end.close()
         self._opened.close()

@@ -99,7 +99,7 @@ class Runners:
             if current is not None and current.ending is not None:
                 return  # it is about to exit
             if current is not None and current is not runner and current.busy:
-                current.end_loan()
+                current.loan.shut()
                 return
             if runner is None:
                 self.start(program)
