@@ -132,3 +132,10 @@ def test_service_of_the_extension_guide_works(monkeypatch: pytest.MonkeyPatch) -
 
     assert (first, refused[0], second) == (5, wire.E_BAD_REQUEST, 7)
     assert restored.query([[total]]) == [7]
+
+
+def test_each_step_of_a_submit_is_in_the_module_that_it_names() -> None:
+    steps = re.findall(r"^    (\w+)\.(\w+) +(\w+\.\w+) ", (PACKAGE / "tasks" / "__init__.py").read_text(), re.MULTILINE)
+    assert len(steps) > 10
+    for package, module, name in steps:
+        assert name in definitions(PACKAGE / "tasks" / package / f"{module}.py")

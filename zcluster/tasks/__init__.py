@@ -18,7 +18,7 @@ There is one package for each process, and one for shipping code. Each opens wit
 
 Imports go from `client` to `worker` to `shipping`; the router imports none of the three. All may use these modules:
 
-    options       the task options, each declared once; `router.gates` lets an option hold a task back
+    options       the keywords of `Client.options`, and their checks
     queries       questions to the router from the CLI, the dashboard and metrics
     balancing     a user's balancing policy: what it sees, and the process that runs it
     running       the running-task record, which tells what a worker ran even after its death
@@ -27,16 +27,26 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
     failures      failed runs as text, for logs and the dashboard
     interrupt     ending a running task for a timeout or a cancel
     forks         ending a process that a task has forked, when it leaves the task
-    peers         sockets between a program and its runners, each end checking the user of the other
     hosting       the messages about actors, and the place for `zcluster.actors.hosting` in router and workers
 
-The path of one task:
+One `client.submit(f, x)`, from the call to its result:
 
-    client   TaskPool.submit --> Program.prepare_call --> Link.put, Link.flush
-    router   Frontend.handle --> Dispatcher.submit --> Queue.hand_out --> Backend.deliver
-    worker   Inbox --> Runners.feed --> RunnerProcess.give
-    runner   Runner.run --> Namespace.run
-    back     Outbox.flush --> Dispatcher.done --> Frontend.deliver --> Link --> Call.settle
+    client.pool             TaskPool.submit_call       chooses the backend
+    client.cluster          ClusterTaskBackend.submit  pickles the call (`shipping.program`) and makes its future
+    client.connection       Link.put                   keeps the call until it has a result
+    client.sender           Sender.flush               sends SUBMIT
+    router.frontend         Frontend.handle            receives it, and unpickles nothing
+    router.dispatcher       Dispatcher.submit          queues the task
+    router.queue            Queue.hand_out             assigns it to a worker
+    router.backend          Backend.deliver            sends WORK
+    worker.runners          Runners.feed               takes it from the inbox, and gives it to the program's runner
+    worker.runner           Runner.run                 receives it, and sends the result back to the worker
+    shipping.namespace      Namespace.run              unpickles and calls `f`
+    worker.outbox           Outbox.flush               sends DONE
+    router.dispatcher       Dispatcher.done            finishes the task, or queues it again
+    router.frontend         Frontend.deliver           sends UPDATE; a small result may have gone ahead (`direct`)
+    client.connection       Link._on_result            finds the call, and settles it
+    client.task_future      TaskFuture.result          unpickles the result
 
 A client that submits one short task after another is lent a worker, and sends those tasks straight to its runner
 (`client.loan`).

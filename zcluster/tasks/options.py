@@ -211,7 +211,9 @@ def declare(keywords: type) -> None:
 
     Raises: InvalidInput, if a name is taken or an entry has another form. No option is added in that case.
     """
-    options = {name: getattr(entry, "__metadata__", (None,))[0] for name, entry in keywords.__annotations__.items()}
+    options: dict[str, Any] = {
+        name: getattr(entry, "__metadata__", (None,))[0] for name, entry in keywords.__annotations__.items()
+    }
     for name, option in options.items():
         if name in OPTIONS or not isinstance(option, TaskOption):
             raise InvalidInput(f"the task option {name!r} needs a new name and the form Annotated[type, TaskOption()]")

@@ -1,15 +1,23 @@
 """The part of the task system that runs in a user's program.
 
-Read it from the top down. A module imports only modules below it.
+A submit goes down the first group of modules, and its result comes back up; `zcluster.tasks` lists the functions.
+Within a group, a module imports only modules below it.
 
     aio, pool             the async and the blocking facade: `AsyncTasks`, `TaskPool`
     cluster_aio, cluster  the backend for a zcluster cluster (those for Dask and Ray are in `zcluster.adapters`)
-    map                   many calls in few tasks
+    map                   many calls in few tasks; `chunks` cuts the input
     dependants            calls that have futures among their arguments
-    futures               single calls, waiting and cancelling
-    backend               the interface between facades and backends
-    connection            the client's side of the protocol; its docstring lists the modules that it is made of
+    futures               `ClusterFuture`, the future of a single call; waiting and cancelling
+    connection            `Link`, which keeps each `call` until its result arrives; its docstring lists its parts
+    session               greeting a router, and surviving its replacement
+    sender                gathering calls into messages
 
-Beside these: `signatures` (the types of `map`), `progress` (bars), `printing` (the output of tasks), `submitting_map`
-(for subclasses of `Executor`) and `repeated_arrays` (for joblib).
+Actors and the adapters share these:
+
+    backend               the interface between facades and backends
+    inputs                waiting for the futures among a call's arguments
+    task_future           `TaskFuture`, the base of all futures
+
+Beside these: `signatures` (the types of `map`), `progress` (bars), `printing` (the output of tasks), `retirement` (the
+orderly end of runners), `submitting_map` (for subclasses of `Executor`) and `repeated_arrays` (for joblib).
 """
