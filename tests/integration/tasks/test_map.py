@@ -27,7 +27,7 @@ from zcluster.transport import liveness
 class QuickLink:
     """Every chunk is done as soon as it is sent; an item is said to take a second."""
 
-    workers = 1
+    sender = SimpleNamespace(workers=1)
     closed = False
     forks = liveness.forks
     files = None
