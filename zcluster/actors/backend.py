@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
-from zcluster.actors.items import Items
+from zcluster.actors.items import AsyncFor, Items
 from zcluster.errors import WrongType
 from zcluster.tasks.client.backend import TaskFuture
 
@@ -54,8 +54,8 @@ class ActorFuture(TaskFuture[T]):
             raise StopIteration
         return next(self._items())
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncFor[Any]:
+        return AsyncFor(self.__anext__, partial(self._stop_items, Items.abandon))
 
     async def __anext__(self) -> Any:
         if self._is_closed:
@@ -78,8 +78,15 @@ class ActorFuture(TaskFuture[T]):
     def close(self) -> None:
         """Close the generator that the call returns, or cancel the call if it has not started."""
         self._is_closed = True
+        self._stop_items(Items.close)
+
+    def _stop_items(self, stop: Callable[[Items[Any]], None]) -> None:
+        def on_done(future: Any) -> None:
+            if isinstance(future._result, Items):  # `result` would count as a look at the call's exception
+                stop(future._result)
+
         self.cancel()
-        self.add_done_callback(_close_items)
+        self.add_done_callback(on_done)
 
     async def aclose(self) -> None:
         """Like `close`, for `contextlib.aclosing`."""
@@ -96,11 +103,6 @@ class ActorFuture(TaskFuture[T]):
             self._done_callbacks = [
                 added for added in self._done_callbacks if fn not in (added, *getattr(added, "args", ()))
             ]
-
-
-def _close_items(future: Future[Any]) -> None:
-    if not future.cancelled() and future.exception() is None and isinstance(items := future.result(), Items):
-        items.close()
 
 
 def _call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Future[T]], object], future: Future[T]) -> None:

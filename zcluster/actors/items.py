@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar
@@ -37,6 +36,8 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     import asyncio
 
+    from zcluster.tasks.client.task_future import TaskFuture
+
 T = TypeVar("T")
 Received = tuple[Item | Reply, list[bytearray] | None]
 
@@ -58,7 +59,7 @@ class Inbox:
         task: the future of the task that runs the generator, if it is not an actor's.
     """
 
-    task: Future[Any] | None = None
+    task: TaskFuture[Any] | None = None
 
     def __init__(self, name: str, number: int, connection: Connection | None, keeps: object) -> None:
         self.name = name
@@ -84,6 +85,12 @@ class Inbox:
         elif type(entry[0]) is Reply:
             self._end(has_failed=entry[0].status != RETURNED and not self.is_closed)
         _call_once(self.on_arrival)
+
+    def close_with(self, error: BaseException) -> None:
+        """Do `close`, and leave an error for the next read."""
+        if not self.is_closed:
+            self.close()
+            self._entries.append(error)
 
     def _end(self, has_failed: bool) -> None:
         self.has_ended, self.has_failed = True, has_failed
@@ -150,8 +157,8 @@ class Items(Generic[T]):
         inbox = self._own_inbox()
         return inbox.is_ready() or waits.wait_for(inbox, inbox.channel, inbox.is_ready, timeout)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> AsyncFor[T]:
+        return AsyncFor(self.__anext__, self.abandon)
 
     async def __anext__(self) -> T:
         while True:
@@ -220,6 +227,14 @@ class Items(Generic[T]):
         """Like `close`, for `contextlib.aclosing`."""
         self.close()
 
+    def abandon(self) -> None:
+        """Close the generator so that a later read raises Closed, and does not pass for the end of the items."""
+        inbox = self._own_inbox()
+        with inbox.channel.lock:
+            inbox.close_with(
+                Closed(f"{inbox.name}() was closed, because an `async for` over it was cancelled or closed")
+            )
+
     def when_ended(self, callback: Callable[[bool], object]) -> None:
         """Call `callback(has_failed)` when the generator has ended. It runs under a lock, so it must not block."""
         inbox = self._inbox
@@ -236,6 +251,32 @@ class Items(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<zcluster.Items of {self._inbox.name}()>"
+
+
+class AsyncFor(Generic[T]):
+    """The iterator of one `async for`. As with a local generator, cancelling its wait closes the generator.
+
+    A web server relies on that when a client has gone. A bare `anext` can be cancelled without harm.
+    """
+
+    def __init__(self, get_next: Callable[[], Awaitable[T]], abandon: Callable[[], None]) -> None:
+        self._get_next = get_next
+        self._abandon = abandon
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        import asyncio
+
+        try:
+            return await self._get_next()
+        except asyncio.CancelledError:
+            self._abandon()
+            raise
+
+    async def aclose(self) -> None:
+        self._abandon()
 
 
 def wake_future(future: asyncio.Future[None]) -> None:
@@ -258,6 +299,8 @@ liveness.after_fork(dropped.clear)
 def _drop(inbox: Inbox) -> None:
     """Leave the closing for later, because the garbage collector may have interrupted a write to the connection."""
     if inbox.forks == liveness.forks and not inbox.has_ended:
+        if inbox.task is not None:
+            inbox.task.is_unwanted = True  # at once, since the client may be closed next
         dropped.append(inbox)
         inbox.channel.after(close_dropped)
 

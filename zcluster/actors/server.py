@@ -326,7 +326,7 @@ class Server:
             )
         if type(value) is not GeneratorType or not call.caller.takes_items:
             return self._returned(call, value)
-        call.steps = self._start_sending(call).steps(value)
+        call.steps = _in_own_context(self._start_sending(call).steps(value))
         self._stepping.add(call)
         return self._step(call, call.steps)
 
@@ -462,6 +462,18 @@ class Server:
             else:  # the generator must be closed in the main thread, which is blocked now
                 self._send_reply(call, failed_call(error))
                 call.sender.close()
+
+
+def _in_own_context(steps: Generator[None, None, Any]) -> Generator[None, None, Any]:
+    """Take the steps in a copy of the context, so that a generator's variables do not reach the calls between them."""
+    context = copy_context()
+    try:
+        while True:
+            yield context.run(next, steps)
+    except StopIteration as end:
+        return end.value
+    finally:
+        context.run(steps.close)
 
 
 def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

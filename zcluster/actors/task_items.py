@@ -35,18 +35,19 @@ from zcluster.actors.connection import (
     Taken,
     process_channel,
 )
-from zcluster.actors.items import Inbox, Items
+from zcluster.actors.items import Inbox, Items, Received
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_standalone
 from zcluster.actors.sender import Sender, flush_before_sending
 from zcluster.config import command, load_spec
-from zcluster.errors import Conflict, Error, LimitReached, NotSupported, WorkerDied, WrongType
+from zcluster.errors import Closed, Conflict, Error, LimitReached, NotSupported, WorkerDied, WrongType
 from zcluster.platform import peers
 from zcluster.system.ask import ask
 from zcluster.tasks import interrupt, queries
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import pop_flags
+from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.protocol import NAME_MAX, PYTHON, RETURNED, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
@@ -89,13 +90,14 @@ class TaskInbox(Inbox):
         opened: closes the listeners.
     """
 
-    def __init__(self, name: str, task: Future[bool], listeners: list[socket.socket], opened: ExitStack) -> None:
+    def __init__(self, name: str, task: TaskFuture[bool], listeners: list[socket.socket], opened: ExitStack) -> None:
         super().__init__(name, 0, None, keeps=None)
-        self.task: Future[bool] = task
+        self.task: TaskFuture[bool] = task
         self._listeners = listeners
         self._opened = opened
         self._count = 0  # of the items that have arrived
-        self._failure: BaseException | None = None  # the end, unless the connection still brings one
+        self._reply: Received | None = None  # held back until the task is done, so that its output comes first
+        self._failure: BaseException | None = None  # set when the task is done: the end, if there is no reply
         with self.channel.lock:
             self.on_end.append(self._stop_listening)
             self._watch_listeners(select.POLLIN)
@@ -120,7 +122,7 @@ class TaskInbox(Inbox):
         except OSError as error:
             self.add(LimitReached(f"cannot receive the items of {self.name}(): {error.strerror}; see ulimit -n"))
             return
-        if peer is not None and self._count:
+        if peer is not None and (self._count or self._reply):
             peer.close()
         elif peer is not None:
             self._watch_listeners(0)
@@ -133,7 +135,7 @@ class TaskInbox(Inbox):
             self._count += 1
             self.add((message, buffers))
         elif type(message) is Reply and connection is not None:
-            self.add((message, buffers))
+            self._reply = message, buffers
             connection.close()
 
     def _on_closed(self) -> None:
@@ -154,9 +156,12 @@ class TaskInbox(Inbox):
                 f"the task of {self.name}() died or timed out after {self._count:,} items. It is not run again, "
                 "because that would repeat them; call it with the place from which to go on"
             )
+            if isinstance(failure, Closed) and self.connection is not None:  # the run would outlast its client
+                self.connection.close()
             self._end_if_over()
 
     def close(self) -> None:
+        self.task.is_unwanted = True
         super().close()
         self._end_if_over()
 
@@ -167,7 +172,7 @@ class TaskInbox(Inbox):
             self.add(CancelledError())
             process_links().callbacks.put(self.task.cancel)
         elif self._failure is not None:
-            self.add(self._failure)
+            self.add(self._reply or self._failure)
             self.channel.kick(recheck=True)
 
 

@@ -116,6 +116,24 @@ def test_close_interrupts_an_async_generator_but_a_time_limit_does_not(looping, 
     until((tmp_path / "closed").exists)
 
 
+def test_cancelling_an_async_for_closes_the_generator(looping, tmp_path) -> None:
+    items = looping.run(p.stall, tmp_path)
+
+    async def main() -> None:
+        async for _ in items:
+            asyncio.current_task().cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(main())
+    until((tmp_path / "closed").exists)
+    with pytest.raises(zcluster.Closed, match="was cancelled"):
+        next(items)
+
+
+def test_generators_of_one_actor_do_not_share_a_context(plain) -> None:
+    assert set(zip(plain.run(p.in_context, 1), plain.run(p.in_context, 2), strict=True)) == {(1, 2)}
+
+
 def test_other_calls_run_between_the_items_and_find_a_dropped_generator_closed(plain, tmp_path) -> None:
     for number, _ in plain.run(p.count, tmp_path):
         assert plain.run(abs, -number).result() == number
@@ -180,6 +198,7 @@ def test_retries_repeat_no_item(client) -> None:
 
 
 def test_timeout_of_a_task_includes_its_pauses(client, tmp_path) -> None:
+    assert list(client.iterate(p.give, [])) == []  # the runner has imported everything before the time counts
     items = client.options(timeout=1).iterate(p.count, tmp_path)
     until((tmp_path / "closed").exists)
     with pytest.raises(zcluster.TaskTimeout):
@@ -194,6 +213,19 @@ def test_task_that_is_closed_in_the_queue_never_starts(client, tmp_path) -> None
     client.submit(int).result()
     assert not (tmp_path / "made").exists()
     assert not list(Path(client.spec.socket_directory).glob("items-*"))
+
+
+def test_closing_the_client_ends_the_items_and_warns_only_of_open_ones(client, tmp_path, capfd) -> None:
+    with zcluster.connect(client.spec.directory) as other:
+        assert list(other.iterate(p.give, [1])) == [1]
+        for _ in other.iterate(p.count, tmp_path):
+            break
+    assert "dropped" not in capfd.readouterr().err
+    with zcluster.connect(client.spec.directory) as other:
+        items = other.iterate(p.count, tmp_path)
+        next(items)
+    with pytest.raises(zcluster.Closed):
+        list(items)
 
 
 def test_iterate_takes_futures_and_other_iterators_but_no_list(client) -> None:

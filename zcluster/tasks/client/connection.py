@@ -392,7 +392,8 @@ class Link:
     def count_awaited(self) -> int:
         """Count the submitted tasks that are neither finished nor being cancelled, without the chunks of a `map`."""
         calls = [*self.calls.values(), *self.waiting.calls]
-        return sum(call.number not in self.cancellations.pending and not hasattr(call, "parts") for call in calls)
+        awaited = (call for call in calls if not hasattr(call, "parts") and not getattr(call, "is_unwanted", False))
+        return sum(call.number not in self.cancellations.pending for call in awaited)
 
 
 _links: Final[weakref.WeakSet[Link]] = weakref.WeakSet()
