@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 
 _SERIES = "0.1"
 UNKNOWN = f"{_SERIES}.0"
@@ -51,15 +52,22 @@ def _ask_git() -> str:
     root = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
     if not all(os.path.exists(f"{root}/{name}") for name in (".git", "bin/zcluster")):
         return ""
-    import subprocess
-
     # With --git-dir, git also reads a clone of another user. A hook's variables would lead to another repository.
     command = ["git", f"--git-dir={root}/.git", "rev-list", "--max-count=1", "--timestamp", "HEAD", "--"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    try:
-        return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        return ""
+    with suppress(OSError):  # importing `subprocess` would delay the supervisor by more than git does
+        read_end, write_end = os.pipe()
+        with open(read_end, "rb") as output:
+            actions = [(os.POSIX_SPAWN_DUP2, write_end, 1), (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
+            try:
+                pid = os.posix_spawnp("git", command, environment, file_actions=actions)
+            finally:
+                os.close(write_end)
+            commit = output.readline().decode()
+        with suppress(ChildProcessError):  # the program ignores SIGCHLD
+            os.waitpid(pid, 0)
+        return commit
+    return ""
 
 
 def describe_for_build(**_: object) -> object:
