@@ -131,8 +131,12 @@ class Control:
             supervisor.close()
 
     def take_over_from_older_release(self, field: str = "job_runners") -> None:
-        """Replace a supervisor whose status lacks this field. An upgrade in place leaves such a one running."""
-        if field in self.call("status"):
+        """Replace a supervisor that is older than the installed code, or whose status lacks this field.
+
+        An upgrade in place leaves such a one running. The field decides where an installation has no version.
+        """
+        reply = self.status()
+        if field in reply.sent and not is_older(reply.version, installed_version()):
             return
         supervisor = self.ensure()
         try:
@@ -494,6 +498,20 @@ class Access:
                 if time.monotonic() >= give_up:
                     raise Timeout(f"{node} did not answer within {duration_text(timeout)}")
                 connections.pump(give_up - time.monotonic())
+
+
+def installed_version() -> str:
+    """Return the version of the code on disk, which may be newer than this process's."""
+    from zcluster import version  # in a clone, importing it runs git
+
+    return version.read()
+
+
+def is_older(running: str | None, installed: str) -> bool:
+    """Whether a process is older than the installed code. One of an early release has no version."""
+    from zcluster import version
+
+    return version.is_older(running or version.UNKNOWN, installed)
 
 
 def find_leader(spec: ClusterSpec, replies: Mapping[str, NodeReply]) -> tuple[str | None, int]:

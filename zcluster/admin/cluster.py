@@ -18,7 +18,7 @@ import msgspec
 
 from zcluster import config, events
 from zcluster.admin import selectors
-from zcluster.admin.access import Access
+from zcluster.admin.access import Access, installed_version, is_older
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.base import wire
@@ -106,7 +106,7 @@ class Cluster(Access):
 
     def describe(self) -> Status:
         """Return `status` as a typed record, for zcluster's own tools. Its attributes may change between releases."""
-        return look(self, measured=True, jobs=True)
+        return look(self, measured=True, complete=True)
 
     def live(self, every: float = 1.0) -> Live:
         """Show the status in a notebook and refresh it, until the cluster is gone or you call `stop()` on the result.
@@ -252,7 +252,7 @@ class Cluster(Access):
     ) -> list[str]:
         """Restart nodes one at a time, waiting after each until it responds and there is a leader.
 
-        "all" excludes nodes that are being removed.
+        "all" excludes nodes that are being removed. After an upgrade, it also restarts the router.
 
         Args:
             timeout: seconds for each node's clean stop.
@@ -276,7 +276,13 @@ class Cluster(Access):
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
+        if selector == "all" and self._is_outdated("router"):
+            self.restart("router", timeout=timeout, progress=progress)
         return names
+
+    def _is_outdated(self, process: str) -> bool:
+        identity = self.identity(process)
+        return identity is not None and is_older(identity.version, installed_version())
 
     def _wait_restarted(self, node: str) -> None:
         """Wait until the node responds. Raises: Timeout; immediately, with the reason, if the node refuses to start."""

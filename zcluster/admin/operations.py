@@ -15,7 +15,7 @@ import msgspec
 
 from zcluster import config, events
 from zcluster.admin import report, selectors
-from zcluster.admin.access import Access, Replies, find_leader, listening
+from zcluster.admin.access import Access, Replies, find_leader, installed_version, listening
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, Fix, text
 from zcluster.config import LEAVING, ClusterSpec, load_spec
@@ -48,26 +48,26 @@ Progress = Callable[[str, dict[str, Any]], None]
 """Called with a step towards readiness, once each: "nodes", "leader", "workers", and the facts known by then."""
 
 
-def look(access: Access, *, measured: bool, jobs: bool = False) -> Status:
+def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     """Return the cluster's status.
 
     Args:
         measured: include the age, processor time and memory of each process.
-        jobs: include the actors, and the jobs, services and consumers' lag, which are read from the store.
+        complete: include the actors, the jobs, the services, the consumers' lag and the outdated processes.
     """
-    spec = load_spec(access.directory)
+    spec, installed = load_spec(access.directory), installed_version() if complete else None
     try:
         supervisor = access.control.status()
     except NotRunning:
-        return report.describe(spec, None, Replies({}))
+        return report.describe(spec, None, Replies({}), installed_version=installed)
     able = [p.name for p in supervisor.processes if p.kind != "worker" and p.state == "up" and not p.paused]
     replies = access.ask_status(able)
     leader, _ = find_leader(spec, replies.nodes)
-    stored = _read_store(spec, leader, supervisor) if jobs and leader is not None else report.NOT_READ
-    status = report.describe(spec, supervisor, replies, stored)
+    stored = _read_store(spec, leader, supervisor) if complete and leader is not None else report.NOT_READ
+    status = report.describe(spec, supervisor, replies, stored, installed)
     if measured:
         _measure(access, status)
-    if jobs and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
+    if complete and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
         status.actors = overview.actors(spec.path)
     if status.verified is not None and not status.verified.equal:
         report.record_difference(access.directory, status.verified.index, status.verified.odd)

@@ -71,12 +71,17 @@ NOT_READ: Final = Stored()
 
 
 def describe(
-    spec: ClusterSpec, supervisor: SupervisorReply | None, replies: Replies, stored: Stored = NOT_READ
+    spec: ClusterSpec,
+    supervisor: SupervisorReply | None,
+    replies: Replies,
+    stored: Stored = NOT_READ,
+    installed_version: str | None = None,
 ) -> Status:
     """Build the status of a cluster, without the usage of its processes; see `measure`.
 
     Args:
         supervisor: None if the cluster is stopped.
+        installed_version: None if the processes' versions are not to be checked.
     """
     processes = supervisor.processes if supervisor is not None else []
     leader, term = find_leader(spec, replies.nodes)
@@ -111,6 +116,7 @@ def describe(
         router=replies.router,
         job_queues=stored.job_queues,
         directory=spec.directory,
+        installed_version=installed_version,
         ephemeral=spec.ephemeral,
         verified=compare_digests(replies.nodes),
     )
@@ -121,8 +127,22 @@ def describe(
         status.deployments_ignored = supervisor.deployments_ignored
         status.services = describe_services(supervisor.job_runners, stored.services)
         status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
+        status.outdated = find_outdated(supervisor, installed_version) if installed_version else {}
     judge(status, config.command(Path(spec.directory), "zcluster"))
     return status
+
+
+def find_outdated(supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:
+    """Return the version of each live process that is older than the installed code. Retiring ones do not count."""
+    from zcluster import version  # in a clone, importing it runs git
+
+    versions = {
+        "supervisor": supervisor.version,
+        **{process.name: process.version for process in supervisor.processes if process.pid},
+        **{runner.name: runner.version for runner in supervisor.job_runners if runner.pid and runner.deployed},
+    }
+    known = {name: running or version.UNKNOWN for name, running in versions.items()}
+    return {name: running for name, running in known.items() if version.is_older(running, installed_version)}
 
 
 def measure(pid: int) -> Usage:

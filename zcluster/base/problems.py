@@ -118,6 +118,7 @@ PROBLEMS: Final = {
     "router_unreachable": "the router is unreachable",
     "worker_paused": "{nodes} is paused",
     "workers_missing": "{missing} of {expected} workers missing",
+    "code_outdated": "{nodes}: started by zcluster {running}, but {installed} is installed",
     "balance_failing": "{policy} has failed for some tasks ({failures:,}), which {fallback} placed instead",
     "balance_replaced": "{policy} is out of service, and {fallback} places all tasks",
     "jobs_without_runner": "queue {queue} has no job runner; waiting jobs: {waiting:,}",

@@ -163,6 +163,7 @@ _PROBLEMS: Final = {
     "segments_damaged": "Repair",
     "segments_unwritten": "Disk",
     "disk_low": "Disk",
+    "code_outdated": "Outdated",
     "service_down": "Service",
     "service_failing": "Service",
     "consumer_down": "Consumer",

@@ -15,6 +15,7 @@ from zcluster.status.app_problems import explain_apps
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
+from zcluster.system.deployments import JOBS
 from zcluster.text import engine_words as words
 
 QUOTA_NEAR_PERCENT: Final = 80
@@ -101,6 +102,7 @@ def _explain(status: Status) -> Findings:
         _explain_data(status),
         _explain_balance(status),
         explain_deployments(status),
+        _explain_outdated(status),
     )
     return [problem for problems, _ in parts for problem in problems], [fix for _, fixes in parts for fix in fixes]
 
@@ -245,6 +247,26 @@ def _explain_balance(status: Status) -> Findings:
     facts = {"policy": status.balance, "fallback": FALLBACK_BALANCE, "failures": policy.failures}
     code = "balance_failing" if policy.active else "balance_replaced"
     return [Problem(code, (), facts | {"reason": policy.error})], [Fix("restart", ("router",), "mend_policy")]
+
+
+def _explain_outdated(status: Status) -> Findings:
+    """Return the warning about processes that an older zcluster started, and the restarts that upgrade them."""
+    staying = [node.name for node in status.nodes if node.phase != LEAVING]
+    owners = {name.partition(".")[0] for name in status.outdated}  # a worker's node, or "jobs" for a job runner
+    subjects = [name for name in ("supervisor", *staying, "router", JOBS) if name in owners]
+    if not subjects:
+        return [], []
+    nodes = [name for name in staying if name in owners]
+    fixes = []
+    if nodes == staying:
+        fixes.append(Fix("restart"))
+    elif nodes or "router" in owners:
+        fixes.append(Fix("restart", (*nodes, "router") if "router" in owners else tuple(nodes)))
+    if JOBS in owners:
+        fixes.append(Fix("restart", (JOBS,)))
+    running = ", ".join(sorted(set(status.outdated.values())))
+    problem = Problem("code_outdated", tuple(subjects), {"running": running, "installed": status.installed_version})
+    return [problem], fixes or [Fix("restart", ("router",))]  # any restart replaces an outdated supervisor
 
 
 # -- the data ---------------------------------------------------------------------------------------------------------

@@ -222,6 +222,7 @@ class Status(Struct, kw_only=True):
         draining: the nodes that are no longer members, and only finish their tasks.
         router: None if the router did not answer.
         job_queues: None if the store did not answer or was not asked.
+        outdated: process -> version, for those that a release before `installed_version` started.
         verified: the latest comparison of the replicas' states.
         problems, fix: `problem_details` and `fix_details` as sentences.
     """
@@ -258,6 +259,8 @@ class Status(Struct, kw_only=True):
     services: list[ServiceStatus] = []
     consumers: list[ConsumerStatus] = []
     supervisor: SupervisorStatus | None = None
+    installed_version: str | None = None
+    outdated: dict[str, str] = {}
     directory: str
     ephemeral: bool = False
     electable: bool = False

@@ -30,6 +30,7 @@ class ChildProcess(Struct, kw_only=True):
 
     Attributes:
         state: "up", "restarting", "down" (on request) or "failed" (it refuses to start).
+        version: that of the supervisor that started it; empty or None if that was an early release.
         exit, exit_ms: how and when its previous process ended.
         down_reason, down_since_ms: how and when its node was taken down on request.
         disk_full: it starts by itself once the disk has room.
@@ -40,6 +41,7 @@ class ChildProcess(Struct, kw_only=True):
     state: str
     node: str | None = None
     pid: int | None = None
+    version: str | None = None
     paused: bool = False
     restarts: int = 0
     quick_deaths: int = 0
@@ -61,6 +63,7 @@ class JobRunner(Reply, kw_only=True):
     directory: str | None = None
     deployed_ms: int | None = None
     pid: int | None = None
+    version: str | None = None
     paused: bool = False
     restarts: int = 0
     quick_deaths: int = 0

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zcluster import __version__
 from zcluster.base.types import MS, SECOND
 from zcluster.config import FRESH, ClusterSpec
 from zcluster.errors import InvalidInput
@@ -321,6 +322,7 @@ class Fleet:
             python = child.deployment.python
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
         child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log, python=python)
+        child.process.identity = msgspec.structs.replace(child.process.identity, version=__version__)
         child.started = now
         if child.kind == "replica":
             self.memory.add(child.process.pid, now)
@@ -557,6 +559,7 @@ class Fleet:
         declared = deployment.declared if deployment and state in ("failed", "starting") else current or Declared()
         return {
             **{field: process[field] for field in ("name", "pid", "paused", "restarts", "quick_deaths", "exit")},
+            "version": process["version"],
             "state": state,
             "deployed": deployment in self.deployments,
             "error": report.error if report is not None and state == "failed" else None,
@@ -588,6 +591,7 @@ class Fleet:
             "state": "up" if stat else "failed" if failure else "down" if down else "restarting",
             "pid": process.pid if process is not None and stat else None,
             "started_ms": process.identity.started_ms if process is not None and stat else None,
+            "version": process.identity.version if process is not None and stat else None,
             "paused": stat.paused if stat else False,
             "restarts": child.restarts,
             "quick_deaths": child.quick_deaths,

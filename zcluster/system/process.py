@@ -61,6 +61,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     started_ms: int
     namespace: str = ""  # the PID namespace; an older zcluster names neither this nor the user
     user: int = -1
+    version: str = ""  # of the supervisor that started it; early releases record none
     mark: str = ""  # never stored: `read_run_file` names the mark of a process that this one cannot inspect
 
     @property

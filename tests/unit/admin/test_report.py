@@ -409,3 +409,36 @@ def test_an_unreadable_reply_names_its_sender(spec: ClusterSpec) -> None:
     sent["n2"] |= {"name": "n2", "term": "three"}
     with pytest.raises(Conflict, match="the status of n2 cannot be read"):
         describe(spec, supervisor(), sent)
+
+
+OLD, NEW = "0.1.20260101.90000+gffffffff", "0.1.20260101.100000+g00000000"
+
+
+@pytest.mark.parametrize(
+    ("versions", "subjects", "fixes"),
+    [
+        ({}, [], []),
+        ({"n1": "0.2"}, [], []),
+        (
+            dict.fromkeys(["n1", "n2", "n3", "router"]) | {"supervisor": "0.1.0"},
+            ["supervisor", "n1", "n2", "n3", "router"],
+            [[]],
+        ),
+        ({"n2": OLD, "router": ""}, ["n2", "router"], [["n2", "router"]]),
+        ({"n3.w1": OLD, "jobs.1": OLD}, ["n3", "jobs"], [["n3"], ["jobs"]]),
+        ({"supervisor": OLD}, ["supervisor"], [["router"]]),
+    ],
+)
+def test_processes_of_an_older_zcluster_are_a_warning(
+    spec: ClusterSpec, versions: dict[str, str | None], subjects: list[str], fixes: list[list[str]]
+) -> None:
+    told = supervisor() | {"name": "supervisor"}
+    told["processes"].append({"name": "n3.w1", "kind": "worker", "node": "n3", "state": "up", "pid": 7})
+    told["job_runners"] = [{"name": "jobs.1", "state": "running", "deployed": True, "pid": 8}]
+    for process in (told, *told["processes"], *told["job_runners"]):
+        process["version"] = versions.get(process["name"], NEW)
+    status = report.describe(spec, SupervisorReply.read(told), Replies.read(answers()), installed_version=NEW)
+    assert [(problem.code, list(problem.nodes)) for problem in status.problem_details] == [
+        ("code_outdated", subjects)
+    ] * bool(subjects)
+    assert (status.state, [list(fix.args) for fix in status.fix_details]) == ("healthy", fixes)
