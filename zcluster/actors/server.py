@@ -165,8 +165,6 @@ class Server:
             Caller(self, peer)
 
     def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
-        if self._monitor.is_asleep:
-            self._monitor.wake()
         if type(message) is Request:
             call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
             if caller.refusal:
@@ -177,6 +175,7 @@ class Server:
             streaming = caller.calls.get(message.number)
             if streaming is not None and streaming.sender is not None:
                 streaming.sender.on_taken(message) if type(message) is Taken else streaming.sender.close()
+                self._monitor.wake()
         elif type(message) is Cancel:
             self._cancel(caller.calls.get(message.number), message.running)
         elif type(message) is Hello:
@@ -188,6 +187,8 @@ class Server:
                 )
 
     def _enqueue(self, call: IncomingCall) -> None:
+        if self._monitor.is_asleep:
+            self._monitor.wake()
         self._queued[call] = None
         if self._wake is not None:
             wake, self._wake = self._wake, None
