@@ -316,12 +316,20 @@ def check_name(name: str) -> str:
     return name
 
 
+def user_directory() -> Path:
+    """Return the user's home directory. A container's user may have none; then it is `/`, as Docker has it."""
+    try:
+        return Path.home()
+    except RuntimeError:
+        return Path("/")
+
+
 def home() -> Path:
     """Where clusters live: $ZCLUSTER_HOME, else $XDG_STATE_HOME/zcluster, else ~/.local/state/zcluster."""
     if explicit := os.environ.get("ZCLUSTER_HOME"):
         return Path(explicit).expanduser().absolute()
     state = os.environ.get("XDG_STATE_HOME")
-    return (Path(state) if state else Path.home() / ".local" / "state").absolute() / "zcluster"
+    return (Path(state) if state else user_directory() / ".local" / "state").absolute() / "zcluster"
 
 
 def program() -> str:

@@ -23,7 +23,7 @@ import msgspec
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import parse_size
 from zcluster.cli.main import VerbGroup
-from zcluster.config import Settings, decode_text, make_settings
+from zcluster.config import Settings, decode_text, make_settings, user_directory
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import read_limited
 
@@ -131,7 +131,7 @@ def _parse_toml(path: Path, text: str) -> dict[str, Any]:
 def _files(config_file: Path | None, environment: Mapping[str, str], directory: Path) -> list[tuple[Path, bool]]:
     """(path, must exist), the weakest first."""
     base = environment.get("XDG_CONFIG_HOME")
-    own = (Path(base) if base else Path.home() / ".config") / "zcluster" / "config.toml"
+    own = (Path(base) if base else user_directory() / ".config") / "zcluster" / "config.toml"
     return [(own, False), (config_file, True) if config_file is not None else (directory / FILE_NAME, False)]
 
 

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from tests.unit.cli.conftest import Run
-from zcluster.cli.settings import Sourced, gather, with_defaults
-from zcluster.config import Settings
+from zcluster.cli.settings import Sourced, _files, gather, with_defaults
+from zcluster.config import Settings, home
 from zcluster.errors import InvalidInput
 
 
@@ -146,3 +146,12 @@ def test_sizes_have_units(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     shown = run("config", "show").stdout.splitlines()
     assert {f"quota_bytes = {3 << 29}", f"value_bytes_max = {2 << 20}"} <= set(shown)
     assert "'lots' is not a size" in run("up", "--quota", "lots").stderr
+
+
+def test_a_user_without_a_home_directory_has_the_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """As in a container that is started with a user id of which its image knows nothing."""
+    for name in ("HOME", "ZCLUSTER_HOME", "XDG_STATE_HOME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert home() == Path("/.local/state/zcluster")
+    assert _files(None, {}, tmp_path)[0] == (Path("/.config/zcluster/config.toml"), False)
