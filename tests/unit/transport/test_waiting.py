@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import select
 import time
 from typing import cast
 
 import pytest
 
-from zcluster.platform import Wakeup
+from zcluster.platform import Poller, Wakeup
 from zcluster.transport.waiting import SOON_NS, AdaptiveSpin
 
 READY = [(3, 1)]
@@ -41,7 +40,7 @@ class Epoll:
 def ask(spin: AdaptiveSpin, epoll: Epoll) -> bool:
     """Wait once. Returns: whether it spun before it slept."""
     epoll.asked.clear()
-    assert spin.poll(cast(select.epoll, epoll), WAIT_NS, epoll.now()) == READY
+    assert spin.poll(cast(Poller, epoll), WAIT_NS, epoll.now()) == READY
     return epoll.asked[0] == 0
 
 
