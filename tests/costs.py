@@ -9,9 +9,12 @@ from collections import Counter
 
 import pytest
 
+from zcluster import version
+
 STARTERS = (
     (os, "fork"),
     (os, "posix_spawn"),
+    (os, "posix_spawnp"),
     (subprocess.Popen, "__init__"),
     (multiprocessing.process.BaseProcess, "start"),
 )
@@ -26,8 +29,10 @@ def refuse_process(*arguments, **keywords):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     with pytest.MonkeyPatch.context() as patch:
-        for owner, name in STARTERS if item.nodeid.startswith("tests/unit/") else ():
-            patch.setattr(owner, name, refuse_process)
+        if item.nodeid.startswith("tests/unit/"):
+            patch.setattr(version, "read", lambda: version.__version__)  # in a clone it would start git
+            for owner, name in STARTERS:
+                patch.setattr(owner, name, refuse_process)
         return (yield)
 
 
