@@ -118,7 +118,10 @@ class Deployer:
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
-            raise Timeout(f"importing {module} and starting it took more than {candidate.timeout_s:g} s. {see}")
+            raise Timeout(
+                f"importing {module}, its on_start and the constructors of its services took more than "
+                f"{candidate.timeout_s:g} s; --timeout allows more. {see}"
+            )
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:

@@ -232,7 +232,7 @@ def test_deploy_refuses_older_nodes_and_replaces_an_older_supervisor(
     def call_older_supervisor(control: Control, verb: str, **arguments: Any) -> dict[str, Any]:
         answer = call(control, verb, **arguments)
         if answer.get("pid") == before["supervisor"]["pid"]:
-            del answer["extra_grace_s"]
+            del answer["records_declarations"]
         return answer
 
     with monkeypatch.context() as patch:
