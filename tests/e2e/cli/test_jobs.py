@@ -14,6 +14,7 @@ from typing import Any
 
 import psutil
 import pytest
+from msgspec.structs import replace
 
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import kill_supervisor, started_below
@@ -238,7 +239,9 @@ def test_deploy_refuses_older_nodes_and_replaces_an_older_supervisor(
     with monkeypatch.context() as patch:
         patch.setattr(Control, "call", call_older_supervisor)
         with patch.context() as older_nodes:
-            older_nodes.setattr(Cluster, "ask_status", lambda cluster, names: {"n1": {"cluster_version_known": 4}})
+            replies = shared.ask_status(["n1"])
+            replies.nodes["n1"] = replace(replies.nodes["n1"], cluster_version_known=4)
+            older_nodes.setattr(Cluster, "ask_status", lambda cluster, names: replies)
             assert "zcluster restart" in z("jobs", "deploy", "shop", code=6).stderr
         z("jobs", "deploy", "shop")
     after = shared.status()
