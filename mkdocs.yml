@@ -16,6 +16,7 @@ nav: # in the order of docs/README.md
       - docs/tasks.md
       - docs/pipelines.md
       - docs/actors.md
+      - docs/services.md
       - docs/map-reduce.md
       - docs/hadoop-streaming.md
       - docs/jobs.md

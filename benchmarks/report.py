@@ -158,6 +158,10 @@ def pipelines(measured: dict[str, Any]) -> Rows:
     return by_system(measured, {name: name for name in ("zcluster", "Dask", "Ray")})
 
 
+def services(measured: dict[str, Any]) -> Rows:
+    return by_system(measured, {"zcluster": "zcluster", "actor": "a plain actor", "Serve": "Ray Serve"})
+
+
 def map_reduce(measured: dict[str, Any]) -> Rows:
     return by_system(measured, {"zcluster": "zcluster", "Dask": "Dask, tuned", "Dask-defaults": "Dask, defaults"})
 
@@ -224,7 +228,7 @@ def conditions(facts: dict[str, Any], scenario: str) -> str:
 
 SCENARIOS = (
     *(kv_throughput, coordination, shapes, engines, costs),
-    *(tasks, big_data, pipelines, map_reduce, jobs, streams),
+    *(tasks, big_data, pipelines, services, map_reduce, jobs, streams),
     *(backup, failover, recovery, startup),
 )
 TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {table.__name__: table for table in SCENARIOS}

@@ -13,6 +13,7 @@ from tests.adapters import (  # noqa: F401  (they add to PROMISES)
     actor_promises,
     job_promises,
     pipeline_promises,
+    service_promises,
     stream_promises,
 )
 from tests.adapters.promises import JOBS, POOLS, PROMISES, STORES, STREAMS, Promise, table
@@ -88,6 +89,7 @@ TABLES = {
     "pipelines": (POOLS, "pipeline_promises"),
     "actors": (POOLS, "actor_promises"),
     "jobs": (JOBS, "job_promises"),
+    "services": (JOBS, "service_promises"),
     "streams": (STREAMS, "stream_promises"),
 }
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from zcluster.actors.backend import ActorBackend, ActorInfo, ActorRef
-from zcluster.actors.handle import ActorHandle, method_names
+from zcluster.actors.handle import BATCHED, ActorHandle, method_names
 from zcluster.errors import InvalidInput, NotSupported, UnknownActor, WrongType
 from zcluster.tasks.protocol import Options
 
@@ -30,7 +30,14 @@ class Actors:
         _check_options(self._options)
         if self._options.retries and not self._options.get("restarts"):
             raise InvalidInput("retries sends an actor's unanswered calls again after a restart; also set restarts")
-        return self._handle(self._backend.create(cls, args, kwargs, self._options, method_names(cls)))
+        methods = method_names(cls)
+        for method in methods:
+            if hasattr(getattr(cls, method, None), BATCHED):
+                raise NotSupported(
+                    f"{cls.__name__}.{method} is batched, and only a service forms batches; deploy the class with "
+                    "@zcluster.service, and call it through client.service"
+                )
+        return self._handle(self._backend.create(cls, args, kwargs, self._options, methods))
 
     def get(self, name: str) -> ActorHandle[Any]:
         """Return a handle of the actor that has this name, and warn if its class has changed. Raises: UnknownActor."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import partialmethod, singledispatchmethod
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from zcluster.actors.backend import ActorFuture, ActorRef
 from zcluster.errors import WrongType
 
 T_co = TypeVar("T_co", covariant=True)
+
+BATCHED: Final = "__zcluster_batched__"
+"""The attribute that `zcluster.batched` gives a method."""
 
 
 def method_names(cls: type) -> list[str]:
@@ -22,6 +25,15 @@ def method_names(cls: type) -> list[str]:
         if (name == "__call__" or not name.startswith("__"))
         and (callable(value) or isinstance(value, (classmethod, partialmethod, singledispatchmethod)))
         and not inspect.isclass(value)
+    )
+
+
+def has_async_methods(cls: type) -> bool:
+    """Return whether an instance needs an event loop."""
+    methods: list[Any] = [getattr(cls, name, None) for name in method_names(cls)]
+    return any(
+        inspect.iscoroutinefunction(method) or any(map(inspect.isasyncgenfunction, (method, inspect.unwrap(method))))
+        for method in methods
     )
 
 

@@ -42,7 +42,7 @@ from zcluster.actors.connection import (
     process_channel,
 )
 from zcluster.actors.cycles import Node, Wait, actor_key, call_key
-from zcluster.actors.handle import method_names
+from zcluster.actors.handle import has_async_methods
 from zcluster.actors.pickling import dump_standalone, load_arguments
 from zcluster.actors.sender import Sender, flush_before_sending
 from zcluster.actors.stacks import Survey
@@ -482,15 +482,11 @@ def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[st
         loop.default_exception_handler(context)
 
 
-def _is_async(method: Any) -> bool:
-    return inspect.iscoroutinefunction(method) or any(map(inspect.isasyncgenfunction, (method, inspect.unwrap(method))))
-
-
 def serve(server: Server, cls: type, construct: Callable[[], object]) -> NoReturn:
     """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
     monitor.watch_actor(server)
     try:
-        if any(_is_async(getattr(cls, name, None)) for name in method_names(cls)):
+        if has_async_methods(cls):
             server.run_async(construct)
         else:
             server.run_plain(construct)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend
     from zcluster.adapters.tasks import AdapterBackend, TaskAdapter
     from zcluster.client.kv.aio import AsyncKV
+    from zcluster.services.backend import ServiceBackend
     from zcluster.streams.backend import StreamBackend
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
@@ -137,6 +139,13 @@ class Ray(TaskSystem):
         from zcluster.adapters.ray import RayAdapter
 
         return RayAdapter(address)
+
+    def service_backend(self, store: System) -> ServiceBackend:
+        from zcluster.adapters.ray_services import RayServices
+
+        if store is self:
+            raise self._no_store()
+        return RayServices(pickle.dumps(store))
 
 
 class Nats(System):

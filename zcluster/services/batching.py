@@ -5,16 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
 from collections.abc import Set as AbstractSet
-from typing import Any, Final, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 
+from zcluster.actors.handle import BATCHED
 from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer
 from zcluster.tasks.interrupt import Interrupted
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-ATTRIBUTE: Final = "__zcluster_batched__"
 
 Item = tuple[Any, ...]
 """The arguments of one call, one for each parameter of the method."""
@@ -62,14 +61,14 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
         kinds = [one.kind for one in inspect.signature(method).parameters.values()]
         if not kinds or inspect.Parameter.VAR_POSITIONAL in kinds or inspect.Parameter.VAR_KEYWORD in kinds:
             raise InvalidInput(f"{method.__qualname__} is batched, so it needs named parameters, which get lists")
-        setattr(method, ATTRIBUTE, batching)
+        setattr(method, BATCHED, batching)
         return method
 
     return decorate if method is None else decorate(method)
 
 
 def batching_of(method: object) -> Batching | None:
-    batching = getattr(method, ATTRIBUTE, None)
+    batching = getattr(method, BATCHED, None)
     return batching if isinstance(batching, Batching) else None
 
 

@@ -147,17 +147,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
         if status == HANDED_BACK:
             self._send_again(has_begun=False)
         else:
-            self._leave_route()
             super().settle(status, data, buffers)
-
-    def settle_cancelled(self) -> None:
-        self._leave_route()
-        super().settle_cancelled()
-
-    def set_result(self, result: Any) -> None:
-        """Take the iterator of a generator. Its replica's gauge counts it as load from now on."""
-        self._leave_route()
-        super().set_result(result)
 
     def settle_error(self, error: BaseException) -> None:
         if self.target is not None and isinstance(error, ActorDied | Timeout):
@@ -165,7 +155,6 @@ class ServiceCall(CallFuture[Any], RoutedCall):
             if self._send_again(has_begun, error):
                 return
             error = self.route.death(self, error)
-        self._leave_route()
         super().settle_error(error)
 
     def _send_again(self, has_begun: bool, error: BaseException | None = None) -> bool:
@@ -181,9 +170,11 @@ class ServiceCall(CallFuture[Any], RoutedCall):
         self.route.send_again(self)
         return True
 
-    def _leave_route(self) -> None:
+    def _finish(self, state: str, has_failed: bool) -> None:
+        """Leave the route. If the result is a generator, the replica's gauge goes on counting it as load."""
         self._kept = None
         self.route.release(self)
+        super()._finish(state, has_failed)
 
 
 # -- keeping ----------------------------------------------------------------------------------------------------------

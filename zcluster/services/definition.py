@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar, overload
 
-from zcluster.actors.handle import method_names
+from zcluster.actors.handle import has_async_methods, method_names
 from zcluster.apps.parts import Declaration, Host, Part, declaration_of, declare
 from zcluster.base.types import SECOND
 from zcluster.config import BALANCERS, Balance
@@ -162,5 +162,4 @@ def _usual_load(cls: type) -> int:
     functions = [getattr(cls, name) for name in method_names(cls)]
     if sizes := [batching.size for batching in map(batching_of, functions) if batching is not None]:
         return max(sizes)
-    is_async = any(inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one) for one in functions)
-    return ASYNC_CALLS_PER_REPLICA if is_async else 1
+    return ASYNC_CALLS_PER_REPLICA if has_async_methods(cls) else 1

@@ -20,7 +20,7 @@ TIMEOUT_S: Final = 60.0
 
 
 class ServiceRef:
-    """The name of a service, with the options of its calls. Jobs may store it, so its pickle must stay readable."""
+    """The name of a service, with the options of its calls."""
 
     __slots__ = ("_route", "backend", "name", "retries", "timeout_s")
 
@@ -68,7 +68,7 @@ class ServiceHandle(Generic[T_co]):
     """Stands for the name of a service: `handle.method(...)` calls the method in a replica, and returns a future.
 
     A handle has no attributes of its own, so it hides no method. It needs no open client, is safe for many threads,
-    works in a forked child, and can be passed to tasks, jobs, actors and services.
+    works in a forked child, and can be passed to tasks, actors and services.
     """
 
     __slots__ = ("__service__", "__weakref__")

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
 from zcluster.apps.parts import Host, Part
+from zcluster.base.backoff import backoff
 from zcluster.base.types import SECOND
 from zcluster.coordination import steps
 from zcluster.errors import Closed, Error
@@ -38,10 +39,13 @@ ANSWER_S: Final = 0.02
 """A step waits this long for its probes. A later answer counts in the next step."""
 DRAIN_S: Final = 10.0
 """`drain` waits this long for a replica that is too busy to answer."""
+PROGRESS_S: Final = 5.0
 SILENT_S: Final = 60.0
 """A replica that has not answered a probe for this long is a problem."""
 STEADY_S: Final = 10.0
 """Failures count as a series until a replica has lasted this long."""
+SERIES: Final = 3
+"""So many deaths in a series are a problem."""
 PAUSE_S: Final = 0.1
 PAUSE_S_MAX: Final = 10.0
 
@@ -100,8 +104,12 @@ class Keeper(Part):
         previous = records.current(self._publisher.read_records(), name)
         count = max(1, 0 if previous is None else len(previous.replicas))  # the new code gets the present load
         self._scaler = Scaler(self._service.scaling, count, time.monotonic())
+        began = noted_at = time.monotonic()
         while not self._is_stopped:
             self._step()
+            if time.monotonic() - noted_at >= PROGRESS_S:
+                noted_at = time.monotonic()
+                LOGGER.info("the constructor of the service %s has been running for %.0f s", name, noted_at - began)
             if self._failure is not None:
                 raise NotReady(f"the service {name} cannot start: {self._failure}", self._failure.traceback)
             if len(self._in_state("ready")) == self._scaler.count:
@@ -206,6 +214,8 @@ class Keeper(Part):
         previous, replica.reading = replica.reading, reading
         if previous is None:
             replica.state, replica.since = "ready", now
+            if not self._has_started and not self._in_state("launched"):
+                self._failures, self._launch_at = 0, 0.0
         elif replica.question == "when called":
             replica.mean_load = reading.load
         else:
@@ -229,7 +239,7 @@ class Keeper(Part):
         self._failures += 1
         self._failure = NotReady(reason, traceback)
         self._has_started = replica is not None and replica.reading is not None
-        pause_s = min(PAUSE_S * 2 ** min(self._failures - 2, 20), PAUSE_S_MAX) if self._failures > 1 else 0.0
+        pause_s = backoff(PAUSE_S, self._failures - 2, PAUSE_S_MAX) if self._failures > 1 else 0.0
         self._launch_at = time.monotonic() + pause_s
         if not self._is_trial:
             text = f"a replica of the service {self._service.name} has failed: {reason}\n{self._failure.traceback}"
@@ -297,7 +307,7 @@ class Keeper(Part):
         is_short = len(self._in_state("ready")) < self._scaler.count
         if self._failures and not self._has_started and (is_short or not self._replicas):
             return f"a replica cannot start: {self._failure}"
-        if self._failures >= 3 and self._has_started:
+        if self._failures >= SERIES and self._has_started and self._scaler.count:
             return f"its replicas keep dying; the latest: {self._failure}"
         for replica in self._in_state("ready"):
             if replica.reading is not None and self._silence_s(replica, now) > SILENT_S:

@@ -78,6 +78,8 @@ class ReplicaServer(Server):
         if self._is_draining:
             caller.connection.send(Reply(message.number, HANDED_BACK, b"", []))
             return
+        if self._monitor.is_asleep:
+            self._monitor.wake()
         call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
         self._accepted[call] = call.arrived_at
         self._meter.arrived(call.arrived_at)

@@ -58,6 +58,7 @@ class RoutedCall(ABC):
         timeout_s: how long it may wait while the service has no replica.
         retries_max: None means the service's.
         target: the replica that has the call, if one has.
+        lost_by: the latest replica that has lost it, and when that one first did.
     """
 
     method: str
@@ -67,6 +68,7 @@ class RoutedCall(ABC):
     retried: int = 0
     waiting_since: float = 0.0
     target: Target | None = None
+    lost_by: tuple[Target, float] | None = None
 
     @abstractmethod
     def begin(self) -> ActorFuture[Any]:
@@ -149,6 +151,8 @@ class Route:
     def take_back(self, call: RoutedCall, has_begun: bool, error: BaseException | None = None) -> bool:
         """Note that a replica has lost a call or handed it back. Return whether the call may be sent again."""
         assert call.target is not None
+        if call.lost_by is None or call.lost_by[0] is not call.target:
+            call.lost_by = call.target, time.monotonic()
         self._avoid(call.target, error)
         self._detach(call)
         self.routes.watch_waiting()
@@ -158,7 +162,12 @@ class Route:
         return True
 
     def send_again(self, call: RoutedCall) -> None:
-        self._hold(call, is_first=True)
+        """Send a call that was taken back, unless an unreachable replica has kept it for all of its timeout."""
+        assert call.lost_by is not None
+        if time.monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
+            call.refuse(self._timeout(call))
+        else:
+            self._hold(call, is_first=True)
 
     def death(self, call: RoutedCall, cause: object) -> ActorDied:
         """Return the error for a call that was running in a replica that died."""

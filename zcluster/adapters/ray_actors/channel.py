@@ -56,6 +56,7 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
     Attributes:
         arguments: of `Host.call`, once the inputs are done.
         is_sent: Ray has the call, or had it before the actor died.
+        is_lost: it has failed with the death of this actor, and not with an ActorDied that the method has raised.
     """
 
     def __init__(self, identity: Identity, retries: int) -> None:
@@ -64,8 +65,12 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
         self.key = uuid.uuid4().hex
         self.number = 0
         self.arguments: tuple[Any, ...] | None = None
-        self.is_sent = False
+        self.is_sent = self.is_lost = False
         self._is_withdrawn = False
+
+    def lose(self, reason: str) -> None:
+        self.is_lost = not self.done()
+        self.fail(ActorDied(reason))
 
     def begin_sending(self) -> bool:
         """Return whether the call may be sent, and make it too late to cancel."""
@@ -150,7 +155,10 @@ class Channel:
 
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], retries: int) -> CallFuture[Any]:
         """Queue a call. Raises: Unpicklable."""
-        packed = pack(RAY, Method(method), args, kwargs)
+        return self.call_packed(pack(RAY, Method(method), args, kwargs), retries)
+
+    def call_packed(self, packed: Packed, retries: int) -> CallFuture[Any]:
+        """Queue the packed call of a `Method`."""
         call: CallFuture[Any] = CallFuture(self.identity, retries)
         if packed.futures:
             inputs = Inputs(packed.futures, lambda failure: self._prepare(call, packed, input_error(failure)))
@@ -183,7 +191,7 @@ class Channel:
         with self._lock:
             self._death = self._death or f"{self.identity.label} {cause}"
             for call in [*self._sent, *(call for _, call in self._queued)]:
-                callbacks().call(call.fail, ActorDied(self._death))
+                callbacks().call(call.lose, self._death)
             self._sent.clear()
             self._queued.clear()
 
@@ -266,7 +274,7 @@ class Channel:
             return
         call.arguments = None
         if is_death:
-            call.fail(ActorDied(self._death or f"{self.identity.label} died before it answered this call: {error}"))
+            call.lose(self._death or f"{self.identity.label} died before it answered this call: {error}")
         elif error is not None:
             call.fail(translate(error))
         else:

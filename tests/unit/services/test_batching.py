@@ -1,0 +1,104 @@
+"""Running a batch, and the checks of the two decorators."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Any
+
+import pytest
+
+import zcluster
+from zcluster.actors.client import Actors
+from zcluster.services.batching import BatchedMethod, Batching, Result
+from zcluster.tasks.protocol import DEFAULT
+
+
+@pytest.fixture(params=["plain", "async"])
+def run(request: pytest.FixtureRequest) -> Any:
+    def run_batch(function: Any, *items: Any) -> list[Result]:
+        method = BatchedMethod(function, "Model.embed", Batching(8, 0))
+        batch = [method.item([item], {}) for item in items]
+        return method.run(batch) if request.param == "plain" else asyncio.run(method.run_async(batch))
+
+    return run_batch
+
+
+def test_items_are_tried_alone_even_if_the_method_has_emptied_its_list(run: Any) -> None:
+    def invert(numbers: list[int]) -> list[float]:
+        return [1 / numbers.pop(0) for _ in range(len(numbers))]
+
+    first, second, third = run(invert, 1, 0, 2)
+    assert (first, third) == (Result(1.0), Result(0.5))
+    assert isinstance(second.error, ZeroDivisionError)
+
+
+def test_a_single_item_is_not_tried_twice(run: Any) -> None:
+    batches: list[Any] = []
+    (result,) = run(lambda items: batches.append(items) or sys.exit(3), "a")
+    assert isinstance(result.error, SystemExit) and batches == [["a"]]
+
+
+@pytest.mark.parametrize("returned", [[1], [1, 2, 3], None, "ab", {0: 1, 1: 2}, {1, 2}, iter([1, 2])])
+def test_anything_but_one_result_for_each_item_fails_the_batch(run: Any, returned: Any) -> None:
+    results = run(lambda items: returned, 1, 2)
+    assert [type(result.error) for result in results] == [zcluster.InvalidInput] * 2
+    assert "Model.embed() returned" in str(results[0].error)
+
+
+def test_each_parameter_gets_a_list() -> None:
+    method = BatchedMethod(lambda a, b=2, *, c=3: list(zip(a, b, c, strict=True)), "f", Batching(8, 0))
+    items = [method.item([1], {}), method.item([], {"c": 6, "a": 4, "b": 5})]
+    assert method.run(items) == [Result((1, 2, 3)), Result((4, 5, 6))]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"replicas": 0},
+        {"replicas": (2, 1)},
+        {"replicas": (0, 0)},
+        {"replicas": (1, 2, 3)},
+        {"replicas": "2"},
+        {"balance": "fastest"},
+        {"retries": -1},
+        {"max_calls": 0},
+        {"timeout": 0},
+        {"idle": float("nan")},
+        {"name": ""},
+    ],
+    ids=str,
+)
+def test_bad_options_of_a_service_are_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(zcluster.InvalidInput):
+        zcluster.service(**options)(type("Model", (), {}))
+
+
+def test_what_cannot_be_served_is_refused_when_it_is_decorated() -> None:
+    class NeedsArgument:
+        def __init__(self, path: str) -> None: ...
+
+        def generate(self, prompts: list[str]) -> Any:
+            yield prompts
+
+    with pytest.raises(zcluster.InvalidInput, match="path"):
+        zcluster.service(NeedsArgument)
+    with pytest.raises(zcluster.WrongType):
+        zcluster.service(len)
+    with pytest.raises(zcluster.WrongType):
+        zcluster.batched(32)
+    with pytest.raises(zcluster.InvalidInput, match="generator"):
+        zcluster.batched(NeedsArgument.generate)
+    with pytest.raises(zcluster.InvalidInput, match="named parameters"):
+        zcluster.batched(lambda self, *texts: texts)
+
+
+def test_a_plain_actor_refuses_a_batched_method_which_would_take_an_item_for_a_list() -> None:
+    class Model:
+        @zcluster.batched
+        def embed(self, texts: list[str]) -> list[int]:
+            return list(map(len, texts))
+
+    assert Model().embed(["ab"]) == [2]
+    with pytest.raises(zcluster.NotSupported, match="service"):
+        Actors(None, DEFAULT).create(Model)
