@@ -133,11 +133,11 @@ class Survey:
             name = _name(frame)
             try:
                 if name in _RUNS:
-                    inner = self._key(_RUNS[name](frame.f_locals))
+                    inner = self._key(_RUNS[name](dict(frame.f_locals)))
                     self.waits.add(Wait(waiter, (inner,)))
                     waiter = inner
                 elif name in _WAITS:
-                    self._add_waiting(waiter, _WAITS[name](frame.f_locals))
+                    self._add_waiting(waiter, _WAITS[name](dict(frame.f_locals)))
             except KeyError as error:  # harmless if the function has only not set the variable yet
                 code = frame.f_code
                 if error.args[0] not in (*code.co_varnames, *code.co_cellvars):
