@@ -605,7 +605,11 @@ def scatter(client: zcluster.Client) -> None:
     assert list(client.map(dict.get, [table] * 4, "abba")) == [1, 2, 2, 1]
 
 
-@promise("a worker that dies", POOLS, notes={"dask": "run again, 4 times at most", "ray": "run again, 4 times at most"})
+@promise(
+    "a worker that dies",
+    POOLS,
+    notes={"dask": "run again, 4 times at most", "ray": "4 runs at most, except when out of memory"},
+)
 def death(client: zcluster.Client) -> None:
     with pytest.raises(zcluster.WorkerDied):
         client.submit(os._exit, 1).result(60)

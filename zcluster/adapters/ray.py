@@ -6,6 +6,7 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
   the program's clients share one Ray, and the last client to close shuts it down.
 * `max_retries` (3) counts only deaths of a task's worker, unless `retry_exceptions` is set. The task then fails with
   WorkerCrashedError, which becomes WorkerDied. `rerun=False` sets it to 0, so that the task starts at most once.
+  Kills by Ray's memory monitor count against `task_oom_retries` instead, which is unlimited unless `max_retries` is 0.
 * `ray.cancel` removes a queued task and interrupts a running one, and cannot be limited to the former. With
   `force=True` it kills the worker that runs the task, and no other task is lost.
 * A task has two return values: the outcome, and the place for a large one, which the program fetches only on demand.
