@@ -7,6 +7,7 @@
     results     large results that stay on the workers, and futures as arguments
     ray_results the large results that Ray keeps, and its errors
     ray_actors/ the actors' backend for Ray
+    ray_services, ray_replica   the services' backend for Ray, and one replica there
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
@@ -16,8 +17,9 @@ An adapter either behaves like a zcluster cluster or raises `NotSupported` befor
 the system and says what to do instead. The packages of these systems are imported only when they are used.
 
 To add an adapter, implement the backend of its part (`client.kv.backend`, `adapters.tasks.TaskAdapter` or
-`streams.backend`), open it from a `System` in `external`, and list its scheme there and in `ADAPTERS`. Nothing else
-changes: an adapter never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter.
+`streams.backend`), open it from a `System` in `external`, and list its scheme there and in `ADAPTERS`. An adapter
+never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter. docs/extending.md has
+all the steps.
 """
 
 from __future__ import annotations

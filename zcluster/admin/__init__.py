@@ -13,11 +13,14 @@ Each file imports only those above it:
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
     lifecycle    up, down, ls: by name, even if the cluster's description cannot be read
     deploy       deploy and undeploy modules of jobs
+    apps         describe the deployed modules
+    reload       start `jobs run` again when a source file changes
+    job_program  import a deployed module, and decide where its processes come from
     job_runner   the process that the supervisor keeps alive for a deployed module
     restore      create a cluster from a backup, atomically
     recover      create a cluster from one node's data after a majority is lost
     local        `LocalCluster`: a private cluster that belongs to one Python process
-    executor     `Executor`: concurrent.futures over a cluster, a private one if need be
+    executor     a released import path of `zcluster.Executor`
 
 This package does not import `zcluster.supervisor`, which keeps the processes running. They share messages and files.
 """

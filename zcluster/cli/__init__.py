@@ -15,7 +15,9 @@ Logic that a Python program could also use belongs in the layers below.
     watch         watch
     coordination  lock; `tied` manages the process tree of its command
     tasks         submit, run, shell, tasks; `programs` runs their child processes
-    jobs          jobs, and its sub-commands
+    actors        actors, and its sub-commands
+    mapreduce     mapreduce
+    jobs          jobs, and its sub-commands; `job_controls` has those for queues and schedules
     deploy        deploy, undeploy and jobs run
     apps          apps
     streams       streams, and its sub-commands

@@ -5,8 +5,9 @@
     loop_connection     the same for an event loop
     session             retries, leader hints, deadlines and exactly-once (pure)
     standing            requests that wait at the leader or repeat by the clock (pure)
+    question            a standing request with one answer (pure)
     requests            queues, batches and attempts in flight (pure)
-    channel             sockets shared by the threads of a client; `green` adapts it to gevent
+    channel             sockets shared by the threads of a client
     lookup              the nodes' addresses, from the cluster's description
     log                 the client's logger
 

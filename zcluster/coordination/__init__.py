@@ -9,6 +9,9 @@
 Everything here uses only a client's `kv`. The parts of a lock, from the store upward: `queue` (the keys and their
 order), `line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (held locks and their guard),
 `claims` (the caller's own turn), and `locks` and `aio` (the public classes).
+
+Other packages use `steps` too, to write a call once for threads and event loops. The rest: `owners` (who holds a lock),
+`merging` (pipelines that travel as one), `values` (pickling stored values) and `arguments` (checks).
 """
 
 from typing import TYPE_CHECKING

@@ -3,8 +3,8 @@
     inputs --splits--> map tasks --sorted spill files--> reduce tasks --result and part files--> program
                                     scratch directory      one for each partition
 
-One engine runs two kinds of job: the Python functions of `client.map_reduce`, and the commands of Hadoop Streaming.
-The engine, from the top:
+One engine runs two kinds of job: the Python functions of `client.map_reduce`, and the commands of Hadoop Streaming
+(`streaming`). The engine, from the top:
 
     driver     `Run`: submits the tasks of a job, keeps one outcome of each, and cancels the rest after a failure
     output     the output directory, which appears in one rename

@@ -12,14 +12,18 @@
       handover          when a leader gives its leadership away
     server              the only event loop
       watchdog          runs it while a sync of the disk takes long
+      disk_thread       runs disk jobs beside it
       connections       all its sockets
       snapshot_transfer moves a checkpoint to a replica that is too far behind
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
+      meter             counters for metrics
     files               writes, reads, repairs and deletes the files that services own
     start               from a data directory to a replica
     features            the registered services and their duties
+    memory, memory_exit the default quota; how a replica ends when an allocation fails
     backup              takes the state out of a cluster, and seeds a new cluster with it
+    first_revision      the revision at which such a cluster begins
 
 Not here: starting processes, and tasks.
 """

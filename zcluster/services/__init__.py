@@ -9,10 +9,10 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
 
     definition, batching    the decorators, and running a batch
     handle, routing         the caller's side
-    keeper, scaling         the deployment's side
+    keeper, scaling         the deployment's side; `publishing` writes its records
     records, overview       the store's keys, and their summary for `status`
     backend                 the interface that a cluster and Ray implement
-    cluster, replica, gauge that interface for a cluster
+    cluster, replica, gauge that interface for a cluster; Ray's is `adapters.ray_services`
 
 Guarantees:
   * A call begins at most once, unless `retries` asks for more. Calls have no order.

@@ -12,6 +12,7 @@ Read in this order:
     generation       one cluster from its creation to its end; `operator` changes its members
     clients          sessions and their load; `custom_machine` does the same for your own machine
     stream_clients   writers and readers of streams; `stream_model` and `file_checks` judge them and their files
+    tenants, locks   clients that hold leases and watches, and callers that take turns by a lock
     faults           the schedule of faults; `restores` takes backups and starts clusters from them
     checkers         invariants of replicas; also `paxos_checkers`, and `applied` for the log and its models
     promises         checks the answers that clients got

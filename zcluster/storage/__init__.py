@@ -10,6 +10,7 @@ and never drops any silently.
     wal              segment files: append, sync, roll, recycle, trim; reading one
     policy           what to write, when to sync, what to acknowledge (pure)
     writer           the policy carried out on the log, beside the event loop
+    log_reader       reads back entries that a replica has dropped from memory
     checkpoint       checkpoint files: write, read, verify, prune, ship, receive
     files            immutable files that services own, such as stream segments: write, read, delete
     recover          a data directory: `open_store` creates or opens it, and says what it remembers

@@ -10,6 +10,9 @@
     fence        keeps tests from the developer's own clusters
     inputs       users' files and pipes, read within limits
     mounts       the kind of file system that a path is on
+    guests       processes of another user or PID namespace
+    processors   the number of processors that a process may use
+    entry        what a cluster's process says when it is wrongly started by hand
 
 Used by those that keep processes running (`supervisor`) and by those that act on a cluster (`admin`), both from above.
 Not here: what any process is for.

@@ -5,6 +5,7 @@
     isolation   keeps tests away from the developer's own clusters
     cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
     jobs        JobsUnderTest: job runners that end with the test
+    consumers   waits for a test's consumers, and finds the records on which they failed
     clients     clients whose store operations are recorded
     recording   the recorded requests and responses, also from other processes, and the history built from them
     ranges      turns paged listings into facts about single keys
