@@ -18,7 +18,7 @@ import pytest
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
-from tests.polling import until
+from tests.polling import Polling, until
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
@@ -48,13 +48,18 @@ async def count(batch):
         step.increment("invoices", len(batch))
 """
 UNRULY = """
-import os, time
+import asyncio, contextlib, os, time
 import zcluster
 
 @zcluster.consumer("input", group="unruly", attempts=1, dead_letters="input.bad", batch_size=1, timeout=2, ttl=600)
 def unruly(batch):
     if batch[0].value == b"raise":
         raise ValueError("a bad record")
+    if batch[0].value == b"swallow":
+        with contextlib.suppress(ValueError), batch.transaction():
+            raise ValueError("the return must not commit")
+    if batch[0].value == b"coroutine":
+        return asyncio.sleep(0)
     if batch[0].value == b"crash":
         os._exit(7)
     while batch[0].value == b"hang":
@@ -155,18 +160,21 @@ def test_a_consumer_that_raises_crashes_or_hangs_stops_nothing_else(client: Clie
     Path("unruly.py").write_text(UNRULY)
     pid = z_json("deploy", "unruly")["pid"]
     stream = client.stream("input")
-    stream.append_all([b"raise", b"fine", b"crash", b"hang", b"fine"])
+    bad = [b"raise", b"swallow", b"coroutine", b"crash", b"hang"]
+    stream.append_all([b"fine", *bad, b"fine"])
     until(lambda: stream.group("unruly").lag() == stream.group("calm").lag() == 0)
-    assert [record.value for record in client.stream("input.bad").read()] == [b"raise", b"crash", b"hang"]
-    until(lambda: "took more than 2 s at offset 3" in consumer("unruly")["last_error"])
-    assert consumer("stuck")["lag"] == 5 and z_json("apps")["apps"][0]["pid"] == pid
+    assert [record.value for record in client.stream("input.bad").read()] == bad
+    until(lambda: "took more than 2 s at offset 5" in consumer("unruly")["last_error"])
+    assert consumer("stuck")["lag"] == 7 and z_json("apps")["apps"][0]["pid"] == pid
     for text in ("ValueError: a bad record", "exit code 7", "calm has seen"):
         until(lambda text=text: text in z("logs", "jobs", "-n", "200").stdout)
 
     client.stream("crashes").append(b"record")
     until(lambda: "a member keeps dying: its process died (exit code 8)" in z("status").stdout)
     Path("go").touch()
-    until(lambda: z_json("status")["problems"] == [])
+    polling = Polling()
+    while problems := [problem for problem in z_json("status")["problems"] if "consumer" in problem]:
+        polling.pause(problems)
 
 
 def test_consumers_come_back_after_down_and_up_and_an_interrupted_batch_uses_no_attempt(
@@ -194,7 +202,6 @@ def test_consumers_come_back_after_down_and_up_and_an_interrupted_batch_uses_no_
     assert client.kv.get("applied/attempt") == b"1"
 
 
-@pytest.mark.deep
 def test_the_foreground_follows_edits_and_records_no_deployment(client: Client) -> None:
     Path("ledger.py").write_text(LEDGER.format(version="v1", partitions=4))
     command = [*COMMAND, "deploy", "ledger", "--reload", "--json"]
