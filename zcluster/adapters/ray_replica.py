@@ -96,6 +96,7 @@ class RayReplica:
 
     async def probe(self, question: Question) -> Reading:
         self._is_draining |= question == "drain"
+        self._was_called.set()  # an earlier probe waits no longer
         if question == "when called" and not self._meter.load:
             self._was_called.clear()
             await self._was_called.wait()

@@ -180,6 +180,10 @@ class Keeper(Part):
         for replica in self._replicas:
             if replica.state == "draining" and replica.question != "drain":
                 replica.probe, replica.question = None, "drain"
+            elif replica.probe is not None and replica.question == "when called":
+                if now < replica.asked_at + IDLE_STEP_S:
+                    continue
+                replica.question = "now"  # a frozen process is as silent as an idle one
             elif replica.probe is not None or (replica.reading is not None and now < replica.asked_at + STEP_S):
                 continue
             elif replica.state == "ready":
