@@ -7,12 +7,15 @@ Other calls pass them meanwhile. Probes are answered on arrival, also while a me
 from __future__ import annotations
 
 import os
+import signal
 import socket
+import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from types import FrameType
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -30,6 +33,7 @@ from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.gauge import HANDED_BACK, GaugeFile
+from zcluster.tasks import interrupt
 from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call
@@ -37,6 +41,10 @@ from zcluster.tasks.worker import startup
 
 if TYPE_CHECKING:
     import asyncio
+
+LEAVE_S: Final = 2.0
+"""The time for running calls when the worker stops. It is part of the five seconds that an actor has for its end."""
+POLL_S: Final = 0.01
 
 
 class ReplicaServer(Server):
@@ -144,9 +152,34 @@ class ReplicaServer(Server):
         reading = msgspec.structs.replace(reading, load=load, longest_ns=longest_ns, longest=longest)
         caller.connection.send(Reply(number, RETURNED, payload.dump(reading, dump_standalone)[0], []))
 
+    # -- being ended --------------------------------------------------------------------------------------------------
+    def _delay_interrupt(self) -> None:
+        """Give the running calls a moment when the worker ends this replica unannounced, as in a rolling restart."""
+        interrupt_now = signal.getsignal(interrupt.SIGNAL)
+
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            if self._is_draining or not self._begun:
+                assert callable(interrupt_now)
+                interrupt_now(number, frame)
+            else:
+                self._is_draining = True
+                threading.Thread(target=self._finish_and_interrupt, name="zcluster-leave", daemon=True).start()
+
+        signal.signal(interrupt.SIGNAL, on_signal)
+
+    def _finish_and_interrupt(self) -> None:
+        with self.channel.lock:
+            for call in [call for call in self._queued if call.sender is None]:
+                self._reply(call, Outcome(HANDED_BACK, b"", None))
+        give_up_at = time.monotonic() + LEAVE_S
+        while (self._begun or any(unsent for _, unsent in self._unsent_slots)) and time.monotonic() < give_up_at:
+            time.sleep(POLL_S)
+        signal.pthread_kill(threading.main_thread().ident or 0, interrupt.SIGNAL)
+
     # -- choosing the next call ---------------------------------------------------------------------------------------
     def _construct(self, construct: Callable[[], object]) -> None:
         super()._construct(construct)
+        self._delay_interrupt()
         self._batched = batched_methods(self._instance, self._methods)
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:

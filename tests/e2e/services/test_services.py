@@ -29,6 +29,7 @@ from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.api import Client
 from zcluster.services.overview import ServiceInfo, describe_services
+from zcluster.tasks import interrupt
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,8 @@ def deploy(version: str, code: int = 0) -> str:
     """Deploy a version. The directory is left with the deployed one, for the next start."""
     previous = Path("version").read_text()
     Path("version").write_text(version)
-    done = subprocess.run([*COMMAND, "deploy", "served", "--timeout", f"{WAIT_S}s"], capture_output=True, text=True)
+    command = [*COMMAND, "deploy", "served", "--timeout", f"{WAIT_S}s"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stderr
     if code:
         Path("version").write_text(previous)
@@ -153,6 +155,12 @@ def test_a_killed_replica_fails_only_its_running_call(client: Client, retries: i
     assert [type(error) for error in errors] == [zcluster.ActorDied] * (1 - retries)
     assert len(lines(f"{gate}.begun")) == 6 + retries
     until(lambda: info(client, "Model").replicas == 2)
+
+
+def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client) -> None:
+    model, restarts = client.service("Model"), info(client, "Model").restarts
+    assert model.run(signal.raise_signal, interrupt.SIGNAL).result(WAIT_S) is None
+    until(lambda: (found := info(client, "Model")).restarts > restarts and found.replicas == 2)
 
 
 def test_a_call_that_exceeds_the_timeout_ends_with_its_replica(client: Client) -> None:
