@@ -11,7 +11,7 @@ import signal
 import socket
 import threading
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
@@ -202,7 +202,7 @@ class ReplicaServer(Server):
     def _take_due(self) -> tuple[IncomingCall | None, float | None]:
         """Begin the first call that can run, with its batch. Otherwise return the time until one can, if any."""
         now, wait_s = time.monotonic_ns(), None
-        counts: Counter[str] = Counter()
+        counts: dict[str, int] = {}
         for call in self._queued:
             name = call.request.method
             method = self._batched.get(name)
@@ -211,7 +211,7 @@ class ReplicaServer(Server):
                 return call, None
             if name in self._batches:
                 continue
-            counts[name] += 1
+            counts[name] = counts.get(name, 0) + 1
             left_s = method.wait_s - (now - call.arrived_at) / SECOND
             if counts[name] >= method.size or left_s <= 0 or self._is_draining:
                 batch = self._batches[name] = [one for one in self._queued if one.request.method == name][: method.size]
