@@ -64,7 +64,7 @@ def plain(value: object) -> Any:
     if isinstance(value, float):
         return value if math.isfinite(value) else str(value)
     if isinstance(value, Reply):
-        return plain(value.sent)
+        return dict(value.sent)
     if isinstance(value, msgspec.Struct):
         return _plain_struct(value)
     if isinstance(value, Mapping):
