@@ -4,25 +4,26 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
+from tests.unit.cli.conftest import a_status
+from zcluster.base.problems import Problem
 from zcluster.chaos import run as chaos_run
 from zcluster.chaos.run import Chaos
 from zcluster.errors import Degraded
+from zcluster.status.records import Status
 
 
-def status(*codes: str) -> dict[str, Any]:
-    details = [{"code": code, "nodes": ["n1"], "facts": {"role": "leader"}} for code in codes]
-    state = "no_quorum" if codes else "healthy"
-    return {"cluster": "default", "state": state, "problem_details": details, "fix_details": []}
+def status(*codes: str) -> Status:
+    problems = [Problem(code, ("n1",), {"role": "leader"}) for code in codes]
+    return a_status(state="no_quorum" if codes else "healthy", problem_details=problems)
 
 
-def chaos_on(statuses: list[dict[str, Any]]) -> Chaos:
+def chaos_on(statuses: list[Status]) -> Chaos:
     found = iter(statuses)
     nodes = ["n1", "n2", "n3"]
-    cluster = SimpleNamespace(name="default", directory=Path("/nowhere"), staying=nodes, status=lambda: next(found))
+    cluster = SimpleNamespace(name="default", directory=Path("/nowhere"), staying=nodes, describe=lambda: next(found))
     return Chaos(cluster, seed=1, every_s=2, for_s=2)  # type: ignore[arg-type]
 
 

@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 
 from examples.grafana import make_board
-from zcluster.metrics.catalog import HISTOGRAM, METRICS, sample_names
+from zcluster.metrics.catalog import METRICS, sample_names
 
 PAGE = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
 
