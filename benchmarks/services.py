@@ -191,6 +191,8 @@ class Scenario:
                 await asyncio.sleep(0.1)
             before, began = answered, time.perf_counter()
             await asyncio.sleep(5 / self.divisor)
+            while answered < before + 4 * CALLERS:  # on a busy machine, a short run may see no answer
+                await asyncio.sleep(0.1)
             return {BATCHES: (answered - before) / (time.perf_counter() - began)}
 
         with SERVERS[name](1) as served:
