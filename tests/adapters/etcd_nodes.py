@@ -82,7 +82,7 @@ class EtcdNodes:
     def pause(self, number: int) -> None:
         process = self._processes[number]
         process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)  # until then its other threads still serve
+        os.waitpid(process.pid, os.WUNTRACED)  # until then its other threads still serve
 
     def resume(self, number: int) -> None:
         self._processes[number].send_signal(signal.SIGCONT)

@@ -104,7 +104,7 @@ def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
     for name, source in (TYPED | {"mail": mail, "wrong": wrong}).items():
         (tmp_path / f"{name}.py").write_text(source)
     checked = map(str, [*tmp_path.glob("*.py"), *EXAMPLES])
-    command = [sys.executable, "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
+    command = [sys.executable, "-E", "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
     assert done.stderr == ""
     errors = re.findall(r"(\w+\.py:\d+): error: .*\[([\w-]+)\]", done.stdout)

@@ -25,7 +25,8 @@ REJECTED = {number for number, line in enumerate(PROGRAM.read_text().splitlines(
 
 
 def run_checker(*arguments: str) -> str:
-    done = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, cwd=ROOT, check=False)
+    command = [sys.executable, "-E", "-m", *arguments]  # -E: mypy needs the names that tests/portable removes
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
     assert done.returncode == 1, done.stdout + done.stderr
     return done.stdout
 
