@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 import sys
-import time
-from contextlib import suppress
-from typing import Any, Final
+from collections.abc import Sequence
 
 import msgspec
 
 from zcluster.admin.cluster import Cluster
-from zcluster.api import Client
-from zcluster.errors import Error
+from zcluster.status.records import ConsumerStatus, ServiceStatus
+from zcluster.status.replies import JobRunner
 from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport, Deployment
 
-LAG_TIMEOUT_S: Final = 3.0
-
 
 class ConsumerInfo(ConsumerReport, frozen=True, kw_only=True):
-    """A deployed consumer. `lag` is None if the store does not answer."""
+    """A deployed consumer. These fields and `problem` are those of its `ConsumerStatus`."""
 
+    state: str = "stopped"
     lag: int | None = None
+    dead_letter_count: int | None = None
 
 
 class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A deployed module. `state` is that of its job runner in a status, or "paused", or "stopped" with the cluster."""
+    """A deployed module.
+
+    Attributes:
+        state: that of its job runner in a status; "failing" if that runs, but a service or consumer has a problem;
+            "paused"; or "stopped" with the cluster.
+        service_details: empty while the cluster is stopped.
+    """
 
     module: str
     state: str
@@ -38,6 +42,7 @@ class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
     env_file: str | None
     functions: tuple[str, ...]
     services: tuple[str, ...]
+    service_details: tuple[ServiceStatus, ...]
     consumers: tuple[ConsumerInfo, ...]
 
 
@@ -45,44 +50,55 @@ def describe_apps(cluster: Cluster) -> list[AppInfo]:
     """Describe the deployed modules, in the order of their names. Raises: InvalidInput, if their record is unusable."""
     current = sorted(deployments.read(cluster.directory), key=lambda deployment: deployment.module)
     if not current or not cluster.running:
-        return [_describe(deployment, deployment.declared, {}, {}) for deployment in current]
-    runners = {runner["name"]: runner for runner in cluster.control.call("status").get("job_runners", ())}
-    declared = [deployments.declared_now(cluster.directory, deployment) for deployment in current]
-    lags = _read_lags(cluster) if any(one.consumers for one in declared) else {}
+        return [_describe(deployment, None, (), ()) for deployment in current]
+    status = cluster.describe()
+    runners = {runner.name: runner for runner in status.job_runners}
     return [
-        _describe(deployment, contents, runners.get(deployment.name, {}), lags)
-        for deployment, contents in zip(current, declared, strict=True)
+        _describe(
+            msgspec.structs.replace(deployment, declared=deployments.declared_now(cluster.directory, deployment)),
+            runners.get(deployment.name),
+            [service for service in status.services if service.module == deployment.module],
+            [consumer for consumer in status.consumers if consumer.module == deployment.module],
+        )
+        for deployment in current
     ]
 
 
-def _read_lags(cluster: Cluster) -> dict[tuple[str, str], int]:
-    from zcluster.coordination.steps import run
-    from zcluster.streams.groups.admin import all_groups
-
-    with suppress(Error), Client(cluster.spec) as client:
-        streams = client.streams(timeout=LAG_TIMEOUT_S)
-        groups = run(client.kv, all_groups(streams), time.monotonic() + LAG_TIMEOUT_S)
-        return {(group.stream, group.name): group.lag for of_stream in groups.values() for group in of_stream}
-    return {}
-
-
 def _describe(
-    deployment: Deployment, declared: deployments.Declared, runner: dict[str, Any], lags: dict[tuple[str, str], int]
+    deployment: Deployment,
+    runner: JobRunner | None,
+    services: Sequence[ServiceStatus],
+    consumers: Sequence[ConsumerStatus],
 ) -> AppInfo:
+    runner = runner or JobRunner(name=deployment.name, state="stopped", deployed=True)
+    declared, by_name = deployment.declared, {consumer.name: consumer for consumer in consumers}
+    has_problem = any(service.problem for service in services) or any(consumer.problem for consumer in consumers)
     return AppInfo(
         module=deployment.module,
-        state="paused" if runner.get("paused") else runner.get("state", "stopped"),
-        pid=runner.get("pid"),
-        restarts=runner.get("restarts", 0),
-        error=runner.get("error"),
+        state="paused" if runner.paused else "failing" if runner.state == "running" and has_problem else runner.state,
+        pid=runner.pid,
+        restarts=runner.restarts,
+        error=runner.error,
         deployed_ms=deployment.deployed_ms,
         directory=deployment.directory,
-        python=deployment.python or runner.get("python") or sys.executable,
+        python=deployment.python or runner.python or sys.executable,
         env_file=deployment.env_file,
         functions=declared.functions,
         services=declared.services,
-        consumers=tuple(
-            ConsumerInfo(**msgspec.structs.asdict(one), lag=lags.get((one.stream, one.group)))
-            for one in declared.consumers
-        ),
+        service_details=tuple(service for service in services if service.name in declared.services),
+        consumers=tuple(_describe_consumer(report, by_name.get(report.name)) for report in declared.consumers),
+    )
+
+
+def _describe_consumer(report: ConsumerReport, status: ConsumerStatus | None) -> ConsumerInfo:
+    info = ConsumerInfo(**msgspec.structs.asdict(report))
+    if status is None:
+        return info
+    return msgspec.structs.replace(
+        info,
+        state=status.state,
+        problem=status.problem or "",
+        running=status.members,
+        lag=status.lag,
+        dead_letter_count=status.dead_letter_count,
     )

@@ -249,6 +249,7 @@ class ConsumerPart(Part):
                 group=consumer.group,
                 function=f"{function.__module__}:{function.__qualname__}",
                 members=consumer.members,
+                dead_letters=consumer.options.dead_letters,
                 running=sum(slot.is_open for slot in self._slots),
                 restarts=self._restarts,
                 failures=self._failures,

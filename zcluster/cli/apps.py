@@ -12,6 +12,7 @@ from zcluster.text.formatting import count_text, plural
 
 if TYPE_CHECKING:
     from zcluster.admin.apps import AppInfo, ConsumerInfo
+    from zcluster.status.records import ServiceStatus
 
 JOBS_SHOWN_MAX: Final = 20
 
@@ -20,13 +21,12 @@ JOBS_SHOWN_MAX: Final = 20
 @pass_app
 def apps(app: App) -> None:
     """Show each deployed module with its directory, Python, jobs, services and consumers, even in a stopped cluster."""
-    import msgspec
-
     from zcluster.admin.apps import describe_apps
+    from zcluster.status.plain import plain
 
     cluster = app.cluster()
     described = describe_apps(cluster)
-    app.emit({"cluster": cluster.name, "apps": msgspec.to_builtins(described)})
+    app.emit({"cluster": cluster.name, "apps": plain(described)})
     sections = ("\n".join(map(escape, _lines(one))) for one in described)
     app.show("\n\n".join(sections) or f"Nothing is deployed. To deploy a module: {app.command} deploy MODULE")
 
@@ -42,15 +42,31 @@ def _lines(deployed: AppInfo) -> Iterator[str]:
     rows += [("env file", deployed.env_file), *(("job", name) for name in deployed.functions[:JOBS_SHOWN_MAX])]
     if (hidden := len(deployed.functions) - JOBS_SHOWN_MAX) > 0:
         rows.append(("job", f"and {hidden:,} more; --json lists all"))
-    rows += [("service", name) for name in deployed.services]
+    details = {service.name: service for service in deployed.service_details}
+    for name in deployed.services:
+        service = details.get(name)
+        rows += (
+            [("service", _service_text(service)), ("  problem", service.problem)] if service else [("service", name)]
+        )
     for consumer in deployed.consumers:
         rows += [("consumer", _consumer_text(consumer)), ("  problem", consumer.problem)]
         rows.append(("  last error", consumer.last_error))
     yield from (f"  {label:<12}  {text}" for label, text in rows if text)
 
 
+def _service_text(service: ServiceStatus) -> str:
+    facts = [service.state]
+    facts += [] if service.replicas is None else [plural(service.replicas, "replica")]
+    counts = {"error": service.errors, "restart": service.restarts}
+    facts += [plural(count, noun) for noun, count in counts.items() if count]
+    return f"{service.name}: {', '.join(facts)}"
+
+
 def _consumer_text(consumer: ConsumerInfo) -> str:
-    facts = [f"{consumer.running} of {plural(consumer.members, 'member')}", f"lag {count_text(consumer.lag)}"]
+    facts = [consumer.state, f"{consumer.running} of {plural(consumer.members, 'member')}"]
+    facts.append(f"lag {count_text(consumer.lag)}")
+    if consumer.dead_letter_count:
+        facts.append(f"{plural(consumer.dead_letter_count, 'dead letter')} in {consumer.dead_letters}")
     facts += [plural(consumer.failures, "failure")] if consumer.failures else []
     facts += [plural(consumer.restarts, "restart")] if consumer.restarts else []
     return f"{consumer.name} ({consumer.function}): {', '.join(facts)}"

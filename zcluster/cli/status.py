@@ -318,11 +318,12 @@ def _consumer_table(consumers: Sequence[ConsumerStatus]) -> list[str]:
             shorten(consumer.name, NAME_CHARACTERS_MAX),
             consumer.state,
             f"{consumer.members}/{consumer.members_expected}",
-            *map(count_text, (consumer.lag, consumer.errors, consumer.restarts)),
+            *map(count_text, (consumer.lag, consumer.errors, consumer.restarts, consumer.dead_letter_count)),
         ]
         for consumer in consumers
     ]
-    return plain_table(("CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS"), rows) if rows else []
+    header = ("CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS", "DEAD-LETTERS")
+    return plain_table(header, rows) if rows else []
 
 
 def job_lines(status: Status) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from zcluster.status.records import ConsumerStatus, ServiceStatus, StreamStatus
@@ -58,8 +58,9 @@ def _describe_service(info: ServiceInfo) -> ServiceStatus:
 def describe_consumers(runners: Sequence[JobRunner], streams: Sequence[StreamStatus] | None) -> list[ConsumerStatus]:
     """Describe each deployed consumer, by name. `streams` is None if the store did not answer."""
     groups = {(group.stream, group.name): group for stream in streams or () for group in stream.groups}
+    records = None if streams is None else {stream.info.name: stream.records for stream in streams}
     consumers = [
-        _describe_consumer(runner, report, groups.get((report.stream, report.group)))
+        _describe_consumer(runner, report, groups.get((report.stream, report.group)), records)
         for runner in runners
         if runner.deployed
         for report in runner.consumers
@@ -67,7 +68,9 @@ def describe_consumers(runners: Sequence[JobRunner], streams: Sequence[StreamSta
     return sorted(consumers, key=lambda consumer: consumer.name)
 
 
-def _describe_consumer(runner: JobRunner, report: ConsumerReport, group: GroupInfo | None) -> ConsumerStatus:
+def _describe_consumer(
+    runner: JobRunner, report: ConsumerReport, group: GroupInfo | None, records: Mapping[str, int] | None
+) -> ConsumerStatus:
     if problem := _why_down(runner):
         state = "down"
     elif problem := report.problem:
@@ -89,6 +92,8 @@ def _describe_consumer(runner: JobRunner, report: ConsumerReport, group: GroupIn
         lag=group.lag if group is not None else None,
         errors=report.failures,
         restarts=report.restarts,
+        dead_letters=report.dead_letters,
+        dead_letter_count=records.get(report.dead_letters, 0) if report.dead_letters and records is not None else None,
     )
 
 

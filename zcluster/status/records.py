@@ -197,6 +197,8 @@ class ConsumerStatus(Struct, kw_only=True):
             runner is paused).
         lag: the records that its group has not committed; None if the store does not answer or lacks the group.
         errors: the batches that were not committed.
+        dead_letter_count: the records that the stream `dead_letters` holds now; None if the consumer has no such
+            stream, or the store does not answer.
     """
 
     name: str
@@ -211,6 +213,8 @@ class ConsumerStatus(Struct, kw_only=True):
     lag: int | None
     errors: int
     restarts: int
+    dead_letters: str | None = None
+    dead_letter_count: int | None = None
 
 
 class Status(Struct, kw_only=True):

@@ -61,6 +61,7 @@ class JobRunner(Reply, kw_only=True):
     deployed: bool
     module: str | None = None
     directory: str | None = None
+    python: str | None = None
     deployed_ms: int | None = None
     pid: int | None = None
     version: str | None = None

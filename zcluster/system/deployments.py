@@ -37,6 +37,7 @@ class ConsumerReport(msgspec.Struct, frozen=True, kw_only=True):
     group: str
     function: str
     members: int  # as declared
+    dead_letters: str | None = None  # the name of that stream
     running: int = 0
     restarts: int = 0  # of members
     failures: int = 0  # batches that were not committed

@@ -130,7 +130,7 @@ def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path
     assert version_that_bills(client) == b"v1"
     until(lambda: consumer("billing")["running"] == 2 and client.kv.get("invoices") == b"1")
     shown = z("apps").stdout
-    assert "orders/billing (ledger:bill): 2 of 2 members, lag 0" in shown and str(tmp_path) in shown
+    assert "orders/billing (ledger:bill): running, 2 of 2 members, lag 0" in shown and str(tmp_path) in shown
 
     assert deploy("v2", partitions=3)["serving"]
     assert version_that_bills(client) == b"v2"
@@ -164,6 +164,7 @@ def test_a_consumer_that_raises_crashes_or_hangs_stops_nothing_else(client: Clie
     stream.append_all([b"fine", *bad, b"fine"])
     until(lambda: stream.group("unruly").lag() == stream.group("calm").lag() == 0)
     assert [record.value for record in client.stream("input.bad").read()] == bad
+    assert "5 dead letters in input.bad" in z("apps").stdout
     until(lambda: "took more than 2 s at offset 5" in consumer("unruly")["last_error"])
     assert consumer("stuck")["lag"] == 7 and z_json("apps")["apps"][0]["pid"] == pid
     for text in ("ValueError: a bad record", "exit code 7", "calm has seen"):

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec import convert
 from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
 from zcluster.admin import operations
+from zcluster.admin.apps import describe_apps
+from zcluster.cli.apps import _lines
 from zcluster.cli.status import status_text
 from zcluster.dashboard import view
 from zcluster.metrics.collect import _of_apps, families
@@ -21,6 +26,7 @@ from zcluster.status.records import Status, StreamStatus
 from zcluster.status.replies import JobRunner
 from zcluster.streams.groups.info import Blocked, GroupInfo
 from zcluster.streams.records import StreamInfo
+from zcluster.system import deployments
 
 SERVICE = ServiceInfo(
     name="Model",
@@ -75,8 +81,8 @@ def test_tables_and_metrics_show_the_same_figures() -> None:
     assert [line.split() for line in status_text(status).splitlines()[-4:]] == [
         ["SERVICE", "STATE", "REPLICAS", "CALLS", "P50", "P99", "ERRORS", "RESTARTS"],
         ["Model", "running", "2/2", "1,200", "5ms", "250ms", "4", "1"],
-        ["CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS"],
-        ["orders/billing", "running", "2/2", "70", "5", "0"],
+        ["CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS", "DEAD-LETTERS"],
+        ["orders/billing", "running", "2/2", "70", "5", "0", "-"],
     ]
     expected = {
         "up": 1,
@@ -119,6 +125,29 @@ def test_without_a_quorum_no_figure_is_made_up() -> None:
     status = status_of(quorum=False)
     assert (status.services[0].replicas, status.services[0].calls, status.consumers[0].lag) == (None, None, None)
     assert not any(name.startswith("zcluster_service") for name in samples_of(status))
+
+
+@pytest.mark.parametrize(("stream", "quorum", "count"), [("orders", True, 100), ("new", True, 0), ("new", False, None)])
+def test_dead_letters_are_counted_in_their_stream(stream: str, quorum: bool, count: int | None) -> None:
+    status = status_of(quorum=quorum, consumers=[CONSUMER | {"dead_letters": stream}])
+    assert status.consumers[0].dead_letter_count == count
+    assert status_text(status).split()[-1] == ("-" if count is None else str(count))
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "line"),
+    [
+        ({}, "running", "Model: running, 2 replicas, 4 errors, 1 restart"),
+        ({"service": replace(SERVICE, problem="OSError")}, "failing", "problem     OSError"),
+        ({"group": GROUP._replace(blocked=[Blocked(0, 30, 3, "no")])}, "failing", "the record at offset 30 fails: no"),
+        ({"state": "failed"}, "failed", "Model: down"),
+    ],
+)
+def test_apps_shows_the_problems_of_the_status(changes: dict[str, Any], state: str, line: str, tmp_path: Path) -> None:
+    declared = deployments.Declared(services=("Model",), consumers=(convert(CONSUMER, deployments.ConsumerReport),))
+    deployments.save(tmp_path, [deployments.Deployment(module="shop", directory="/", number=1, declared=declared)])
+    (app,) = describe_apps(Mock(directory=tmp_path, running=True, describe=lambda: status_of(**changes)))
+    assert app.state == state and line in "\n".join(_lines(app))
 
 
 def test_a_retiring_job_runner_declares_nothing() -> None:
