@@ -34,6 +34,7 @@ from zcluster.jobs.launch import Fork
 from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import require_workers
+from zcluster.system import deployments
 from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
@@ -74,7 +75,8 @@ def load(
         opened = [one for number in _descriptors() if number not in descriptors and (one := _describe(number, spec))]
         unshareable = ", ".join(dict.fromkeys([*(one for one in opened if one != _LISTENER), *_threads()]))
         unshareable = shorten(unshareable, NAMES_CHARACTERS_MAX)
-        warnings = list(contents.warnings())
+        others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
+        warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
         if unshareable and _LISTENER in opened:
             warnings.append(
                 f"The jobs' processes are forks: they lack the threads of the import, and share its connections and "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
@@ -13,6 +13,7 @@ from zcluster.jobs import definition
 from zcluster.jobs.definition import Function
 from zcluster.jobs.records import HOOK_PREFIX
 from zcluster.jobs.runner import Code
+from zcluster.system.deployments import Declared
 
 
 class Contents:
@@ -46,14 +47,20 @@ class Contents:
     def names(self, kind: Kind) -> tuple[str, ...]:
         return tuple(sorted(one.name for one in self.declarations.values() if one.kind == kind))
 
-    def warnings(self) -> Iterator[str]:
-        """Name what the import has declared, but nothing would run, because the module does not lead to it."""
+    def warnings(self, others: Collection[Declared] = ()) -> Iterator[str]:
+        """Name what the import has declared, but nothing would run, because the module does not lead to it.
+
+        Args:
+            others: the contents of the other deployed modules, which do run.
+        """
         advice = f"to run it, import it in {self.module.__name__}"
+        running = {*self.functions, *(name for other in others for name in (*other.functions, *other.exclusive()))}
         for name, function in sorted(definition.defined.items()):
-            if name not in self.functions and definition.required_spec(function).schedule is not None:
+            if name not in running and definition.required_spec(function).schedule is not None:
                 yield f"{name} has a schedule, but is not among the jobs; {advice}"
         for kind, name in self._missed():
-            yield f"The {kind} {name} is not deployed; {advice}"
+            if f"{kind} {name}" not in running:
+                yield f"The {kind} {name} is not deployed; {advice}"
 
     def require_complete(self) -> None:
         """Raises: InvalidInput, if the module itself has declared a service or consumer that it does not lead to."""

@@ -156,6 +156,16 @@ def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> 
     assert version_that_bills(client) == b"v1"
 
 
+def test_a_module_may_import_from_another_deployed_one(client: Client) -> None:
+    Path("ledger.py").write_text(LEDGER.format(version="v1", partitions=4))
+    Path("audit.py").write_text(
+        "import zcluster\nfrom ledger import VERSION\n@zcluster.consumer('orders', group='audit')\ndef audit(batch): ..."
+    )
+    assert "orders/billing is not deployed" in " ".join(z_json("deploy", "audit")["warnings"])
+    z("deploy", "ledger")
+    assert z_json("deploy", "audit")["warnings"] == []
+
+
 def test_a_consumer_that_raises_crashes_or_hangs_stops_nothing_else(client: Client) -> None:
     Path("unruly.py").write_text(UNRULY)
     pid = z_json("deploy", "unruly")["pid"]
