@@ -38,8 +38,8 @@ from zcluster.status.records import (
     WorkerStatus,
 )
 from zcluster.status.replies import ChildProcess, NodeReply, RouterReply, SupervisorReply
+from zcluster.system import deployments, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.text.formatting import age_text
 
 if TYPE_CHECKING:
@@ -127,19 +127,25 @@ def describe(
         status.deployments_ignored = supervisor.deployments_ignored
         status.services = describe_services(supervisor.job_runners, stored.services)
         status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
-        status.outdated = find_outdated(supervisor, installed_version) if installed_version else {}
+        status.outdated = find_outdated(spec, supervisor, installed_version) if installed_version else {}
     judge(status, config.command(Path(spec.directory), "zcluster"))
     return status
 
 
-def find_outdated(supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:
-    """Return the version of each live process that is older than the installed code. Retiring ones do not count."""
+def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:
+    """Return the version of each live process that is older than the installed code.
+
+    Retiring job runners do not count, nor those with a Python of their own: a process has the version of the supervisor
+    that started it, which says nothing about another installation.
+    """
     from zcluster import version  # in a clone, importing it runs git
 
+    foreign = {deployment.name for deployment in deployments.read_valid(spec.path) if deployment.python}
+    runners = [runner for runner in supervisor.job_runners if runner.deployed and runner.name not in foreign]
     versions = {
         "supervisor": supervisor.version,
         **{process.name: process.version for process in supervisor.processes if process.pid},
-        **{runner.name: runner.version for runner in supervisor.job_runners if runner.pid and runner.deployed},
+        **{runner.name: runner.version for runner in runners if runner.pid},
     }
     known = {name: running or version.UNKNOWN for name, running in versions.items()}
     return {name: running for name, running in known.items() if version.is_older(running, installed_version)}

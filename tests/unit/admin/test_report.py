@@ -17,6 +17,7 @@ from zcluster.status.digests import compare_digests, odd_ones
 from zcluster.status.judge import judge_processes
 from zcluster.status.plain import plain
 from zcluster.status.replies import SupervisorReply
+from zcluster.system import deployments
 
 
 @pytest.fixture
@@ -427,6 +428,7 @@ OLD, NEW = "0.1.20260101.90000+gffffffff", "0.1.20260101.100000+g00000000"
         ({"n2": OLD, "router": ""}, ["n2", "router"], [["n2", "router"]]),
         ({"n3.w1": OLD, "jobs.1": OLD}, ["n3", "jobs"], [["n3"], ["jobs"]]),
         ({"supervisor": OLD}, ["supervisor"], [["router"]]),
+        ({"jobs.2": OLD}, [], []),  # it has its own Python
     ],
 )
 def test_processes_of_an_older_zcluster_are_a_warning(
@@ -434,7 +436,9 @@ def test_processes_of_an_older_zcluster_are_a_warning(
 ) -> None:
     told = supervisor() | {"name": "supervisor"}
     told["processes"].append({"name": "n3.w1", "kind": "worker", "node": "n3", "state": "up", "pid": 7})
-    told["job_runners"] = [{"name": "jobs.1", "state": "running", "deployed": True, "pid": 8}]
+    told["job_runners"] = [{"name": f"jobs.{n}", "state": "running", "deployed": True, "pid": 8} for n in (1, 2)]
+    spec.path.mkdir(parents=True, exist_ok=True)
+    deployments.save(spec.path, [deployments.Deployment(module="shop", directory="/", python="/bin/other", number=2)])
     for process in (told, *told["processes"], *told["job_runners"]):
         process["version"] = versions.get(process["name"], NEW)
     status = report.describe(spec, SupervisorReply.read(told), Replies.read(answers()), installed_version=NEW)
