@@ -192,7 +192,7 @@ def main(arguments: list[str]) -> int:
             opened.callback(fork.close)
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
             if not deployment.deployed_ms:
-                application.prepare()
+                application.prepare(lambda names: deployments.write_report(directory, name, Report(preparing=names)))
         except Exception as error:
             _report_failure(directory, name, error)
             return 1

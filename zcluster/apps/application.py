@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
-from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from collections.abc import Callable, Collection
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Self
@@ -49,12 +49,21 @@ class Application:
         self.parts: list[Part] = [one.part(target, host) for target, one in contents.declarations.items()]
         self._runs: list[Future[None]] = []
 
-    def prepare(self) -> None:
-        """Show that each service and consumer can run, without taking any work. Raises: the first one's error."""
-        attempts = [on_thread(part.prepare) for part in self.parts]
+    def prepare(self, on_progress: Callable[[tuple[str, ...]], object] = lambda names: None) -> None:
+        """Show that each service and consumer can run, without taking any work. Raises: the first one's error.
+
+        Args:
+            on_progress: gets those that are still starting, such as "service Embedder", whenever that changes.
+        """
+        names = (f"{one.kind} {one.name}" for one in self.contents.declarations.values())
+        attempts = {on_thread(part.prepare): name for part, name in zip(self.parts, names, strict=True)}
+        pending = set(attempts)
         try:
-            for attempt in wait(attempts, return_when=FIRST_EXCEPTION).done:
-                attempt.result()
+            while pending:
+                on_progress(tuple(sorted(attempts[attempt] for attempt in pending)))
+                done, pending = wait(pending, return_when=FIRST_COMPLETED)
+                for attempt in done:
+                    attempt.result()
         except BaseException:
             self.stop(wait=False)
             wait(attempts)

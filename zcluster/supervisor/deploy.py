@@ -118,10 +118,10 @@ class Deployer:
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
-            raise Timeout(
-                f"importing {module}, its on_start and the constructors of its services took more than "
-                f"{candidate.timeout_s:g} s; --timeout allows more. {see}"
-            )
+            slow = f"importing {module} and running its on_start"
+            if parts := deployments.read_preparing(self._fleet.spec.path, child.name):
+                slow = f"importing {module} and starting the {' and the '.join(parts)}"
+            raise Timeout(f"{slow} took more than {candidate.timeout_s:g} s; --timeout allows more. {see}")
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:

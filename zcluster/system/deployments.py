@@ -1,7 +1,7 @@
 """Deployments: the modules for which the supervisor keeps a job runner alive, and the files that describe them.
 
     <cluster>/deployments.json      the deployments; replaced atomically, and kept by `down`
-    <cluster>/run/jobs.N.report     written by job runner N once it is able to start or has failed to, and at changes
+    <cluster>/run/jobs.N.report     written by job runner N: the progress and outcome of its start, and later changes
 
 Deployments are not in the store, so a cluster that is restored from a backup has none. The file names the inode of its
 directory, so a copy of the directory has none either: a copy must not send the original's mail a second time.
@@ -86,6 +86,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
 class Report(Declared, frozen=True, kw_only=True):
     """The outcome of a job runner's start: the names of its jobs, services and consumers, or an error."""
 
+    preparing: tuple[str, ...] = ()  # if any, there is no outcome yet: these services and consumers are starting
     serving: bool = False  # all of them have taken over
     retired: bool = False  # its services and consumers take no new work
     warnings: tuple[str, ...] = ()
@@ -153,7 +154,17 @@ def write_report(directory: Path, name: str, report: Report) -> None:
 
 
 def read_report(directory: Path, name: str) -> Report | None:
-    """Return the report of a job runner, or None while it is still importing."""
+    """Return the report of a job runner, or None while its start has no outcome."""
+    report = _read_report(directory, name)
+    return None if report is None or report.preparing else report
+
+
+def read_preparing(directory: Path, name: str) -> tuple[str, ...]:
+    """Name the parts that a deploy is waiting for, such as "service Embedder". There are none during the import."""
+    return (_read_report(directory, name) or Report()).preparing
+
+
+def _read_report(directory: Path, name: str) -> Report | None:
     try:
         return msgspec.json.decode(report_path(directory, name).read_bytes(), type=Report)
     except (OSError, msgspec.MsgspecError):

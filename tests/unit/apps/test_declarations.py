@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import functools
+import threading
 from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 
 import zcluster
+from zcluster.apps.application import Application
 from zcluster.apps.contents import Contents
 
 
@@ -80,3 +83,20 @@ def test_a_declaration_that_its_own_module_has_lost_is_an_error() -> None:
 def test_a_module_must_declare_something() -> None:
     with pytest.raises(zcluster.InvalidInput, match="no job function, service or consumer in shop"):
         Contents(module_with())
+
+
+def test_the_parts_that_are_still_starting_are_named() -> None:
+    seen, is_alone = [], threading.Event()
+
+    def on_progress(names: tuple[str, ...]) -> None:
+        seen.append(names)
+        if len(names) == 1:
+            is_alone.set()
+
+    contents = Contents(module_with(quick=new_consumer("quick"), slow=new_consumer("slow")))
+    application = Application(Mock(**{"systems.tasks.spec": None}), contents)
+    application.parts = [
+        Mock(prepare=is_alone.wait if one.group == "slow" else Mock()) for one in contents.declarations.values()
+    ]
+    application.prepare(on_progress)
+    assert seen == [("consumer orders/quick", "consumer orders/slow"), ("consumer orders/slow",)]
