@@ -32,7 +32,7 @@ from zcluster.status.plain import Record, plain
 from zcluster.status.records import JobFunction, Status
 from zcluster.status.replies import FunctionAccount, RouterReply, RunningTask
 from zcluster.text import engine_words as words
-from zcluster.text.formatting import age_text, plain_table
+from zcluster.text.formatting import plain_table, span_text
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
@@ -45,7 +45,6 @@ EVENTS: Final = 8
 EVENTS_MAX: Final = 200
 ROWS: Final = 10
 """Of each table in such a frame."""
-SHORT_S: Final = 60.0
 RUNNING: Final = ("WORKER", "RUNS", "FOR", "TRY", "CLIENT")
 FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL")
 JOB_COUNTS: Final = ("waiting", "running", "done", "failed")
@@ -209,7 +208,7 @@ def tables(current: Activity) -> list[list[str]]:
         [
             name,
             task.function or UNKNOWN,
-            _span(task.seconds),
+            span_text(task.seconds),
             str(task.attempt),
             str(task.client_pid or "gone"),
         ]
@@ -220,8 +219,8 @@ def tables(current: Activity) -> list[list[str]]:
             each.function or UNKNOWN,
             "-" if each.workers is None else f"{each.workers:.1f}",
             "-" if each.runs_per_s is None else f"{each.runs_per_s:,.1f}",
-            "-" if each.mean_seconds is None else _span(each.mean_seconds),
-            _span(each.seconds),
+            "-" if each.mean_seconds is None else span_text(each.mean_seconds),
+            span_text(each.seconds),
         ]
         for each in sorted(current.functions, key=lambda each: (-(each.workers or 0), -each.seconds))
     ]
@@ -236,8 +235,8 @@ def job_table(functions: Sequence[JobFunction]) -> list[str]:
         [
             each.function,
             *(f"{each.counts[state]:,}" for state in JOB_COUNTS),
-            *("-" if mean is None else _span(mean) for mean in (each.mean_run_seconds, each.mean_wait_seconds)),
-            "-" if each.oldest_due_at is None else _span(max(0.0, now - each.oldest_due_at)),
+            *("-" if mean is None else span_text(mean) for mean in (each.mean_run_seconds, each.mean_wait_seconds)),
+            "-" if each.oldest_due_at is None else span_text(max(0.0, now - each.oldest_due_at)),
         ]
         for each in sorted(functions, key=lambda each: [-each.counts[s] for s in ("running", "waiting", "failed")])
     ]
@@ -270,16 +269,3 @@ def fill(tables: Sequence[list[str]], events: Sequence[str], room: int) -> list[
     ]
     count = min(len(events), max(0, room) - len(shown))
     return shown + [(line, False) for line in events[len(events) - count :]]
-
-
-def _span(seconds: float) -> str:
-    """Format the duration of one run or of many.
-
-    >>> _span(0.00012), _span(0.0312), _span(2.04), _span(200)
-    ('120us', '31ms', '2.0s', '3m')
-    """
-    if seconds < 0.001:
-        return f"{seconds * 1e6:.0f}us"
-    if seconds < 1:
-        return f"{seconds * 1000:.0f}ms"
-    return f"{seconds:.1f}s" if seconds < SHORT_S else age_text(seconds)

@@ -77,7 +77,7 @@ def nanoseconds_text(ns: int) -> str:
         return "0"
     for unit, size in (("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000)):
         if ns >= size:
-            return f"{ns / size:.3g}{unit}" if ns < 1000 * size else f"{ns / size:,.0f}{unit}"
+            return f"{ns / size:.3g}{unit}" if ns < 999.5 * size else f"{ns / size:,.0f}{unit}"
     return f"{ns}ns"
 
 
@@ -93,6 +93,17 @@ def age_text(seconds: float | None) -> str:
         if seconds >= size:
             return f"{int(seconds // size)}{unit}"
     return f"{max(0, int(seconds))}s"
+
+
+def span_text(seconds: float) -> str:
+    """Format a measured time that may be anything from microseconds to days.
+
+    >>> tuple(map(span_text, (0.00012, 0.9996, 2.04, 200)))
+    ('120µs', '1,000ms', '2.0s', '3m')
+    """
+    if seconds < 1:
+        return nanoseconds_text(round(seconds * 1e9))
+    return seconds_text(seconds) if seconds < 60 else age_text(seconds)
 
 
 def count_text(count: int | None) -> str:
