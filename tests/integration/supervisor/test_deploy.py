@@ -115,6 +115,12 @@ def test_a_failed_deploy_changes_nothing(supervisor: Supervisor, mishap: str, mo
     assert old.process is not None and not old.process.exited()
 
 
+def test_a_deploy_that_times_out_names_the_slow_service(supervisor: Supervisor) -> None:
+    supervisor.deploy(Report(preparing=("service Model",)), timeout_s=0)
+    assert "starting the service Model took more than 0 s" in str(supervisor.replies[0])
+    assert supervisor.saved() == []
+
+
 def test_a_successor_keeps_the_deployed_job_runner_and_retires_a_candidate(supervisor: Supervisor) -> None:
     deployed, candidate = supervisor.deploy(IMPORTED), supervisor.deploy(None)
     successor = Supervisor(supervisor.fleet.spec)
