@@ -159,7 +159,7 @@ def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> 
 def test_a_module_may_import_from_another_deployed_one(client: Client) -> None:
     Path("ledger.py").write_text(LEDGER.format(version="v1", partitions=4))
     Path("audit.py").write_text(
-        "import zcluster\nfrom ledger import VERSION\n@zcluster.consumer('orders', group='audit')\ndef audit(batch): ..."
+        "import zcluster\nfrom ledger import VERSION\n@zcluster.consumer('a', group='a')\ndef audit(batch): ..."
     )
     assert "orders/billing is not deployed" in " ".join(z_json("deploy", "audit")["warnings"])
     z("deploy", "ledger")
