@@ -71,7 +71,8 @@ class ActorFuture(TaskFuture[T]):
             raise RuntimeError(f"the call raised {type(error).__name__}") from error
         if not isinstance(result, Items):
             raise WrongType(
-                f"the method has returned a {type(result).__name__}, not a generator; call result(), or await it"
+                f"the method has returned an object of type {type(result).__name__}, not a generator; "
+                "call result(), or await it"
             )
         return result
 

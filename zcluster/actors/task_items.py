@@ -52,6 +52,7 @@ from zcluster.tasks.protocol import NAME_MAX, PYTHON, RETURNED, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks.worker import startup
+from zcluster.text.formatting import plural
 from zcluster.transport import liveness
 
 STALL_S: Final = 10.0
@@ -153,8 +154,8 @@ class TaskInbox(Inbox):
             )
         with self.channel.lock:
             self._failure = failure or WorkerDied(
-                f"the task of {self.name}() died or timed out after {self._count:,} items. It is not run again, "
-                "because that would repeat them; call it with the place from which to go on"
+                f"the task of {self.name}() died or timed out after {plural(self._count, 'item')}. It is not run "
+                "again, because that would repeat them; call it with the place from which to go on"
             )
             if isinstance(failure, Closed) and self.connection is not None:  # the run would outlast its client
                 self.connection.close()
@@ -238,7 +239,8 @@ class Consumer:
             return run_coroutine(sender.run(items))
         if not isinstance(items, Iterator):
             raise WrongType(
-                f"{sender.name}() returned a {type(items).__name__}, not a generator; yield the items, or use submit"
+                f"{sender.name}() returned an object of type {type(items).__name__}, not a generator; "
+                "yield the items, or use submit"
             )
         with closing(sender.steps(items if isinstance(items, Generator) else (item for item in items))) as steps:
             while True:

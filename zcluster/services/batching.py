@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
 from collections.abc import Set as AbstractSet
-from typing import Any, NamedTuple, TypeVar, overload
+from functools import wraps
+from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from zcluster.actors.handle import BATCHED
 from zcluster.base.types import SECOND
@@ -38,7 +39,7 @@ def batched(method: F, /) -> F: ...
 @overload
 def batched(*, size: int = 32, wait: Duration = 0.005) -> Callable[[F], F]: ...
 def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.005) -> F | Callable[[F], F]:
-    """Let a method of a service answer several calls at once. Called directly, the method stays as it is.
+    """Let a method of a service answer several calls at once. Called directly, the method takes lists.
 
     A caller passes one item and gets one result. The method gets a list for each of its parameters, and returns a
     sequence of as many results. If it raises, each item is tried alone.
@@ -61,10 +62,32 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
         kinds = [one.kind for one in inspect.signature(method).parameters.values()]
         if not kinds or inspect.Parameter.VAR_POSITIONAL in kinds or inspect.Parameter.VAR_KEYWORD in kinds:
             raise InvalidInput(f"{method.__qualname__} is batched, so it needs named parameters, which get lists")
-        setattr(method, BATCHED, batching)
-        return method
+        checked = _refusing_text(method)
+        setattr(checked, BATCHED, batching)
+        return cast(F, checked)
 
     return decorate if method is None else decorate(method)
+
+
+def _refusing_text(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a batched method, which in a direct call would take each character of a text for an item."""
+
+    def check(*arguments: object) -> None:
+        for argument in arguments:
+            if isinstance(argument, str | bytes | bytearray):
+                raise WrongType(
+                    f"{method.__qualname__}() is batched, so a direct call takes a list for each parameter, not "
+                    f"{type(argument).__name__}. Pass [item], or call it through the service's handle"
+                )
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        check(*args, *kwargs.values())
+        return method(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await call(*args, **kwargs)
+
+    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
 
 
 def batching_of(method: object) -> Batching | None:
@@ -150,7 +173,7 @@ class BatchedMethod:
                 raise TypeError
             values = [returned[index] for index in range(len(returned))]  # type: ignore[index]
         except Exception:
-            error = f"a {type(returned).__name__}"
+            error = f"an object of type {type(returned).__name__}"
         else:
             if len(values) == count:
                 return [Result(value) for value in values]

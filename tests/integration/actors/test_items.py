@@ -145,7 +145,7 @@ def test_other_calls_run_between_the_items_and_find_a_dropped_generator_closed(p
 def test_what_the_method_returns_decides(plain, looping) -> None:
     assert list(plain.decorated()) == plain.listed().result() == [1]
     assert list(looping.words("a b")) == ["a", "b"]
-    with pytest.raises(zcluster.WrongType, match="a list, not a generator"):
+    with pytest.raises(zcluster.WrongType, match="type list, not a generator"):
         list(plain.listed())
     with pytest.raises(RuntimeError, match="raised StopIteration"):
         list(plain.run(next, iter(())))
@@ -230,10 +230,15 @@ def test_closing_the_client_ends_the_items_and_warns_only_of_open_ones(client, t
 
 def test_iterate_takes_futures_and_other_iterators_but_no_list(client) -> None:
     assert list(client.iterate(reversed, client.submit(list, "ab"))) == ["b", "a"]
-    with pytest.raises(zcluster.WrongType, match="returned a list"):
+    with pytest.raises(zcluster.WrongType, match="returned an object of type list"):
         list(client.iterate(list, "ab"))
     with pytest.raises(zcluster.WrongType, match="takes a function"):
         client.iterate(p.give([]))
+
+
+def test_submitting_a_generator_function_points_to_iterate(client) -> None:
+    with pytest.raises(zcluster.Unpicklable, match=r"use client\.iterate"):
+        client.submit(p.give, []).result(60)
 
 
 def test_task_can_iterate_although_it_occupies_the_only_worker(client) -> None:

@@ -102,3 +102,21 @@ def test_a_plain_actor_refuses_a_batched_method_which_would_take_an_item_for_a_l
     assert Model().embed(["ab"]) == [2]
     with pytest.raises(zcluster.NotSupported, match="service"):
         Actors(None, DEFAULT).create(Model)
+
+
+@pytest.mark.parametrize("text", ["ab", b"ab"])
+def test_a_direct_call_refuses_a_text_in_place_of_a_list(text: Any) -> None:
+    class Model:
+        @zcluster.batched
+        def embed(self, texts: list[str]) -> list[str]:
+            return texts
+
+        @zcluster.batched
+        async def embed_async(self, texts: list[str]) -> list[str]:
+            return texts
+
+    assert Model().embed([text]) == asyncio.run(Model().embed_async([text])) == [text]
+    with pytest.raises(zcluster.WrongType, match=r"embed\(\) is batched"):
+        Model().embed(text)
+    with pytest.raises(zcluster.WrongType, match=r"embed_async\(\) is batched"):
+        asyncio.run(Model().embed_async(texts=text))

@@ -15,7 +15,7 @@ import pickle
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from types import CoroutineType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
@@ -202,7 +202,9 @@ def _without_unpicklable(chunk: ChunkResult, dump_by_value: DumpByValue) -> Chun
 
 
 def _unpicklable(value: Any, error: BaseException) -> Unpicklable:
-    failure = Unpicklable(f"the result of the task (a {type(value).__name__}) cannot be pickled: {error}")
+    is_generator = isinstance(value, GeneratorType | AsyncGeneratorType)
+    advice = ". To get its items, use client.iterate(function, ...), or return a list" if is_generator else ""
+    failure = Unpicklable(f"the result of the task (a {type(value).__name__}) cannot be pickled: {error}{advice}")
     failure.__cause__ = error
     return failure
 
