@@ -30,7 +30,7 @@ from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.hosting import ProcessId
-from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
+from zcluster.tasks.protocol import GRACE, KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import Futures, collecting
 from zcluster.tasks.shipping.pickling.modules import is_importable
@@ -156,7 +156,8 @@ def check_class(cls: type, name: str) -> None:
 
 def _make_recipe(actor_id: str, cls: type, entry: Entry, options: Options, client: int) -> Recipe:
     program, args, kwargs = entry.program, entry.args, entry.kwargs
-    prepared = program.prepare(entry.function, Options(output=options.output))
+    for_worker = tuple((name, value) for name, value in options.extra if name == GRACE)
+    prepared = program.prepare(entry.function, Options(output=options.output, extra=for_worker))
     futures: Futures = {}
     try:
         prepared, data, buffers = program.add_arguments(prepared, (actor_id, *args), kwargs, futures=futures)

@@ -36,6 +36,7 @@ class Reading(msgspec.Struct, frozen=True):
         load: its unanswered calls.
         load_ns: the sum of the times that all calls have spent in it, so its growth gives the mean load.
         longest_ns: for how long its oldest running call has run, generators aside; `longest` is that call's method.
+        is_leaving: its worker is stopping, so it takes no new calls and will exit.
     """
 
     pid: int
@@ -45,6 +46,7 @@ class Reading(msgspec.Struct, frozen=True):
     counts: Counts
     longest_ns: int = 0
     longest: str = ""
+    is_leaving: bool = False
 
 
 class Meter:
@@ -77,13 +79,14 @@ class Blueprint(NamedTuple):
 
     Attributes:
         cls: None in a fork of the deployed program, which finds the class by `name`.
-        set_up: see `Host`.
+        set_up, grace_s: see `Host`.
     """
 
     name: str
     cls: type | None
     program: str
     set_up: Callable[[], None]
+    grace_s: float
 
     def load(self) -> type:
         """Set this process up, and return the class. Raises: the error of the user's code; Conflict."""

@@ -12,6 +12,7 @@ from zcluster.actors.cluster import ClusterRef
 from zcluster.actors.future import CallFuture
 from zcluster.actors.link import Link, process_links
 from zcluster.actors.pickling import Arguments, dump_arguments
+from zcluster.base.types import SECOND
 from zcluster.client.channel import Shield
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, Error, Timeout
@@ -22,7 +23,7 @@ from zcluster.services.routing import RoutedCall, Target
 from zcluster.system import deployments
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.inputs import Ending, Inputs
-from zcluster.tasks.protocol import DEFAULT
+from zcluster.tasks.protocol import GRACE, Options
 from zcluster.tasks.shipping.program import Program
 
 if TYPE_CHECKING:
@@ -206,7 +207,8 @@ class ClusterLauncher:
         from zcluster.services.replica import run_replica
 
         spec, entry = self._tasks.spec, lifetime.Entry(self._program, run_replica, (self._blueprint,), {})
-        record, ownership = lifetime.launch(self._tasks, self._cls, entry, DEFAULT, ())
+        options = Options(extra=((GRACE, int(self._blueprint.grace_s * SECOND)),))
+        record, ownership = lifetime.launch(self._tasks, self._cls, entry, options, ())
         actor = ClusterRef(spec.directory, record.id, "", record.class_name, (), 0)
         actor.ownership = ownership
         return ClusterReplica(actor)

@@ -80,7 +80,7 @@ class Keeper(Part):
         self._service = service
         self._host = host
         self._id = os.urandom(6).hex()
-        blueprint = Blueprint(service.name, cls if host.program is None else None, _PROGRAM, host.set_up)
+        blueprint = Blueprint(service.name, cls if host.program is None else None, _PROGRAM, host.set_up, host.grace_s)
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()
         self._publisher = Publisher(host.client.kv, self._id, self._wake.set)
@@ -202,6 +202,8 @@ class Keeper(Part):
                 replica.probe = None
                 if (error := probe.exception()) is None:
                     self._take_reading(replica, probe.result(), now)
+                elif replica.reading is not None and replica.reading.is_leaving:
+                    self._end(replica, "its worker was stopped")
                 else:
                     self._on_failure(replica, *_explain(error))
             elif replica.state == "launched" and 0 < limit_s < now - replica.since:
@@ -226,6 +228,9 @@ class Keeper(Part):
             replica.mean_load = (reading.load_ns - previous.load_ns) / max(1, reading.at_ns - previous.at_ns)
         if now - replica.since >= STEADY_S and now >= self._launch_at + STEADY_S and not self._in_state("launched"):
             self._failures = 0
+        if reading.is_leaving and replica.state == "ready":  # its successor starts while it finishes its calls
+            replica.state = "draining"
+            self._restarts += 1
         replica.is_closed = replica.question == "drain"
         limit_s = self._service.timeout_s
         if replica.is_closed and not reading.load:

@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +22,7 @@ import msgspec
 
 from zcluster.actors import server
 from zcluster.actors.connection import PROTOCOL, Hello, Message, Reply, Request
+from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.pickling import dump_standalone, has_bytecode, load_arguments
 from zcluster.actors.process import become_actor
 from zcluster.actors.server import Caller, IncomingCall, Server
@@ -42,15 +44,15 @@ from zcluster.tasks.worker import startup
 if TYPE_CHECKING:
     import asyncio
 
-LEAVE_S: Final = 2.0
-"""The time for running calls when the worker stops. It is part of the five seconds that an actor has for its end."""
+NOTICE_S: Final = 1.0
+"""How long an idle replica whose worker stops waits for a probe, so that its keeper does not count a failure."""
 POLL_S: Final = 0.01
 
 
 class ReplicaServer(Server):
     """Serves one instance of a service. Raises: OSError."""
 
-    def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, name: str) -> None:
+    def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, blueprint: Blueprint) -> None:
         self._methods = frozenset(public_methods(cls))
         self._gauge = GaugeFile(gauge.path_of(load_spec(startup.directory).socket_directory, actor_id), create=True)
         self._words = self._gauge.words
@@ -66,8 +68,11 @@ class ReplicaServer(Server):
         self._foreign: dict[Caller, str] = {}  # those with another version of Python
         self._watcher: tuple[Caller, int] | None = None  # a probe that waits for the next call
         self._is_draining = False
+        self._is_leaving = self._keeper_knows = False  # the worker's signal has come; a probe's answer has said so
+        self._grace_s = blueprint.grace_s
+        self._files = ActorFiles(Path(startup.directory))
         super().__init__(cls, listeners, actor_id)
-        self._class_name = name
+        self._class_name = blueprint.name
 
     def close(self) -> None:
         super().close()
@@ -132,7 +137,7 @@ class ReplicaServer(Server):
         if self._watcher is not None:
             self._answer_watcher()
         self._watcher = caller, request.number
-        if question != "when called" or self._meter.load:
+        if question != "when called" or self._meter.load or self._is_leaving:
             self._answer_watcher()
 
     def _answer_watcher(self) -> None:
@@ -149,30 +154,41 @@ class ReplicaServer(Server):
         ]
         longest_ns, longest = max(running, default=(0, ""))
         load = reading.load + len(self._unsent_slots)
-        reading = msgspec.structs.replace(reading, load=load, longest_ns=longest_ns, longest=longest)
+        self._keeper_knows = self._is_leaving
+        reading = msgspec.structs.replace(
+            reading, load=load, longest_ns=longest_ns, longest=longest, is_leaving=self._keeper_knows
+        )
         caller.connection.send(Reply(number, RETURNED, payload.dump(reading, dump_standalone)[0], []))
 
     # -- being ended --------------------------------------------------------------------------------------------------
     def _delay_interrupt(self) -> None:
-        """Give the running calls a moment when the worker ends this replica unannounced, as in a rolling restart."""
+        """Let the worker's signal start `_leave`, which repeats the signal when the replica may be interrupted."""
         interrupt_now = signal.getsignal(interrupt.SIGNAL)
 
         def on_signal(number: int, frame: FrameType | None) -> None:
-            if self._is_draining or not self._begun:
+            if self._is_leaving:
                 assert callable(interrupt_now)
                 interrupt_now(number, frame)
             else:
-                self._is_draining = True
-                threading.Thread(target=self._finish_and_interrupt, name="zcluster-leave", daemon=True).start()
+                self._is_leaving = self._is_draining = True
+                threading.Thread(target=self._leave, name="zcluster-leave", daemon=True).start()
 
         signal.signal(interrupt.SIGNAL, on_signal)
 
-    def _finish_and_interrupt(self) -> None:
+    def _leave(self) -> None:
+        """Hand back queued calls, and give running ones the grace period, unless the keeper ends the replica."""
+        began = time.monotonic()
         with self.channel.lock:
             for call in [call for call in self._queued if call.sender is None]:
                 self._reply(call, Outcome(HANDED_BACK, b"", None))
-        give_up_at = time.monotonic() + LEAVE_S
-        while (self._begun or any(unsent for _, unsent in self._unsent_slots)) and time.monotonic() < give_up_at:
+            if self._watcher is not None:
+                self._answer_watcher()
+        while (record := self._files.read(self._id)) is not None and record.alive:
+            elapsed_s = time.monotonic() - began
+            with self.channel.lock:
+                is_busy = self._begun or any(unsent for _, unsent in self._unsent_slots)
+            if elapsed_s >= (self._grace_s if is_busy else 0 if self._keeper_knows else NOTICE_S):
+                break
             time.sleep(POLL_S)
         signal.pthread_kill(threading.main_thread().ident or 0, interrupt.SIGNAL)
 
@@ -313,4 +329,4 @@ def run_replica(actor_id: str, blueprint: Blueprint) -> None:
     """The task of a replica's process. Raises: the exception of the set-up or the constructor; Interrupted."""
     with become_actor(actor_id) as listeners:
         cls = blueprint.load()
-        server.serve(ReplicaServer(cls, listeners, actor_id, blueprint.name), cls, cls)
+        server.serve(ReplicaServer(cls, listeners, actor_id, blueprint), cls, cls)

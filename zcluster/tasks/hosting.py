@@ -85,6 +85,9 @@ class WorkerActors(Protocol):
 
     def kill_overdue(self, now: Nanoseconds) -> None: ...
 
+    def begin_stop(self) -> None:
+        """Start the grace period of the actors that have one, because the worker has been asked to stop."""
+
     def evict_all(self) -> None:
         """End all actors, because the worker is stopping."""
 

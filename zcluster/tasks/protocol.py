@@ -137,7 +137,7 @@ keep its runners for a while after its last client has gone."""
 FORKED: Final = "forked "
 """Begins the definition name of a program whose runners workers ask its fork server for. The address follows."""
 GRACE: Final = "grace"
-"""In `Options.extra`: the nanoseconds that a stopping worker gives the running task, if that is more than usual."""
+"""In `Options.extra`: the nanoseconds that a stopping worker gives a replica, or a task if that is more than usual."""
 NAME_MAX: Final = 200
 """Maximum length of a display name, in characters."""
 BACKOFF_NS_MAX: Final = 3_600_000 * MS

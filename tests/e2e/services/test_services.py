@@ -14,7 +14,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -26,8 +26,10 @@ from tests.depth import PACE_S, SEED, deep
 from tests.e2e.cli.commands import COMMAND, z
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import until
+from zcluster.actors.hosting.records import CLEANUP_NS
 from zcluster.admin import lifecycle
 from zcluster.api import Client
+from zcluster.base.types import SECOND
 from zcluster.services.overview import ServiceInfo, describe_services
 from zcluster.tasks import interrupt
 
@@ -40,7 +42,7 @@ def deploy(version: str, code: int = 0) -> str:
     """Deploy a version. The directory is left with the deployed one, for the next start."""
     previous = Path("version").read_text()
     Path("version").write_text(version)
-    command = [*COMMAND, "deploy", "served", "--timeout", f"{WAIT_S}s"]
+    command = [*COMMAND, "deploy", "served", "--timeout", f"{WAIT_S}s", "--grace", f"{WAIT_S}s"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == code, done.stderr
     if code:
@@ -161,6 +163,27 @@ def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client
     model, restarts = client.service("Model"), info(client, "Model").restarts
     assert model.run(signal.raise_signal, interrupt.SIGNAL).result(WAIT_S) is None
     until(lambda: (found := info(client, "Model")).restarts > restarts and found.replicas == 2)
+
+
+def test_a_stopping_worker_gives_calls_and_generators_the_grace_period(client: Client) -> None:
+    model = model_with_two_replicas(client)
+    items = iter(model.count(5000))
+    next(items)
+    held = model.hold("restart")
+    until(lambda: lines("restart.begun"))
+    with ThreadPoolExecutor() as pool:
+        restart = pool.submit(z, "restart", "n1.w1")
+        try:
+            until(lambda: info(client, "Model").replicas == 0)
+            later = model.identify()
+            assert not wait([held], CLEANUP_NS / SECOND + 0.5).done  # a plain actor is killed by then
+        finally:
+            Path("restart").touch()
+        assert held.result(WAIT_S) == int(lines("restart.begun")[0])
+        assert len(list(items)) == 4999
+        restart.result()
+    assert later.result(WAIT_S)[1] != held.result()
+    assert not info(client, "Model").problem
 
 
 def test_a_call_that_exceeds_the_timeout_ends_with_its_replica(client: Client) -> None:

@@ -45,6 +45,7 @@ class _Incarnation:
     Attributes:
         report: what the router is told now.
         last_report: what it will be told when the runner has exited, if the worker is ending the runner.
+        grace_ns: the time for its running calls when the worker stops. Only the replica of a service has one.
     """
 
     def __init__(self, placement: Placement) -> None:
@@ -53,6 +54,7 @@ class _Incarnation:
         self.runner: RunnerProcess | None = None
         self.record: RunningTask | None = None
         self.starts = 0
+        self.grace_ns: Nanoseconds | None = None
 
     def with_exit(self, phase: hosting.Phase, cause: str, exception: bytes = b"") -> Hosted:
         return msgspec.structs.replace(self.report, phase=phase, cause=cause, exception=exception)
@@ -117,6 +119,8 @@ class Actors:
         try:
             recipe = self._files.read_recipe(incarnation.report.id)
             context, definitions = recipe.context, {definition.key: definition for definition in recipe.definitions}
+            if (grace_ns := context.options.get(p.GRACE)) is not None:
+                incarnation.grace_ns = int(grace_ns)
             incarnation.record = RunningTask.in_memory(self._worker)
             runner = incarnation.runner = self._runners.launch(definitions[context.program], incarnation.record)
             for descriptor in runner.descriptors:
@@ -206,7 +210,8 @@ class Actors:
         if runner.pid and runner.exit_code is None:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(runner.pid, signal.SIGCONT)  # a paused node that is stopped resumes only its workers
-        runner.kill_at = time.monotonic_ns() + a.CLEANUP_NS
+        grace_ns = incarnation.grace_ns if phase == hosting.EVICTED and runner.constructed else None
+        runner.kill_at = time.monotonic_ns() + (grace_ns or 0) + a.CLEANUP_NS
         self.kill_at = min(self.kill_at, runner.kill_at)
 
     def _give_up(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
@@ -224,11 +229,20 @@ class Actors:
             elif runner is not None:
                 self.kill_at = min(self.kill_at, runner.kill_at)
 
+    def begin_stop(self) -> None:
+        """Evict the actors that have a grace period, so that it runs at the same time as that of the tasks."""
+        for incarnation in self._incarnations.values():
+            if incarnation.grace_ns is not None:
+                self._evict(incarnation)
+
     def evict_all(self) -> None:
         """End all actors, and start no more, because the worker is stopping."""
         self._stopping = True
         for incarnation in self._incarnations.values():
-            self._end(incarnation, hosting.EVICTED, f"its worker {self._worker} was stopped")
+            self._evict(incarnation)
+
+    def _evict(self, incarnation: _Incarnation) -> None:
+        self._end(incarnation, hosting.EVICTED, f"its worker {self._worker} was stopped")
 
     def has_processes(self) -> bool:
         return any(incarnation.runner is not None for incarnation in self._incarnations.values())

@@ -374,6 +374,7 @@ class Worker:
         self._runners.take_back()
         self._return_waiting_tasks()
         self._send_leave()
+        self._actors.begin_stop()
         must_finish = any(task.assignment.flags & p.NO_RERUN for task in self._runners.held())
         contexts = (self._inbox.contexts.get(task.assignment.context) for task in self._runners.held())
         drain_ns = max([DRAIN_NS, *(int(context.options.get(p.GRACE) or 0) for context in contexts if context)])
