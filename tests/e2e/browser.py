@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,13 +11,18 @@ from typing import Any, Final, TypeVar
 
 import pytest
 
+from tests.skips import LINUX_ONLY
+
 T = TypeVar("T")
 WAIT_S: Final = 60.0
 DRIVER: Final = shutil.which("chromedriver")
 BROWSER: Final = shutil.which("chromium")
-needs_browser: Final = pytest.mark.skipif(
-    DRIVER is None or BROWSER is None, reason="no browser: apt install chromium chromium-driver"
-)
+if "ZCLUSTER_TEST_CALLS_DENIED" in os.environ:
+    needs_browser = pytest.mark.skip(reason=f"{LINUX_ONLY} browser: Chromium needs the system calls that are denied")
+else:
+    needs_browser = pytest.mark.skipif(
+        DRIVER is None or BROWSER is None, reason="no browser: apt install chromium chromium-driver"
+    )
 QUIET: Final = (
     "--headless=new",
     "--no-sandbox",  # root may not have one

@@ -11,7 +11,7 @@ import pytest
 
 import zcluster
 from tests.polling import Polling
-from tests.skips import needs_proc
+from tests.skips import linux_only
 from zcluster.metrics.collect import collect
 
 pytestmark = pytest.mark.slow
@@ -68,7 +68,7 @@ def test_status_and_metrics_warn_before_the_quota(shared: zcluster.LocalCluster)
         assert shared.status()["problems"] == []
 
 
-@needs_proc
+@linux_only("view of a process's memory limits")
 def test_replica_without_memory_stays_down_and_says_so(shared: zcluster.LocalCluster) -> None:
     with shared.connect() as client:
         client.kv.put("kept", b"v")

@@ -22,6 +22,7 @@ import zcluster
 from tests.depth import SEED, deep
 from tests.integration.actors.subjects import AsyncSubject, CallsInConstructor, Subject, wait_for_file
 from tests.polling import until
+from tests.skips import linux_only
 from zcluster.actors import link, monitor
 
 LIMIT_S = 60
@@ -436,7 +437,7 @@ def test_getting_a_named_actor_warns_only_if_its_class_has_changed(client, tmp_p
     assert client.actors.end("edited")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="counts the context switches of threads")
+@linux_only("way to wait for a process's exit without polling")
 def test_idle_actor_does_not_wake_up(client) -> None:
     actor = client.actor(Subject)
     actor.note(actor).result(LIMIT_S)  # a handle makes no difference
