@@ -118,6 +118,7 @@ def test_each_step_of_the_tour_is_in_the_file_that_it_names() -> None:
 
 
 def test_service_of_the_extension_guide_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    importlib.import_module("zcluster.node.features")  # or its operations would be declared in the table below
     monkeypatch.setattr(operations, "_reserved", list(operations._reserved))
     monkeypatch.setattr(operations, "_rows", {})
     names: dict[str, Any] = {}
