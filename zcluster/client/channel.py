@@ -841,6 +841,7 @@ class Channel:
 
         Raises: LimitReached, after closing the channel, since no thread would handle its deadlines.
         """
+        liveness.warn_of_thread_in_uwsgi_master()
         self._background = threading.Thread(target=self._run, name="zcluster-channel", daemon=True)
         self._watched = True
         try:

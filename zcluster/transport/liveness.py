@@ -10,6 +10,7 @@ import os
 import select
 import sys
 import threading
+import warnings
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -50,6 +51,17 @@ def _handle_fork() -> None:
     global _pid
     _pid = 0  # the first process of a new PID namespace may have its parent's id
     _notice_fork()
+
+
+def warn_of_thread_in_uwsgi_master() -> None:
+    """Warn if this is a uWSGI master that forks without the GIL: a worker hangs if another thread had it then."""
+    if _uwsgi is not None and _uwsgi.masterpid() == os.getpid() and "py-call-uwsgi-fork-hooks" not in _uwsgi.opt:
+        warnings.warn(
+            "zcluster is used while the application loads in uWSGI's master, which starts a thread there. uWSGI's "
+            "workers can then hang at their start. Add --py-call-uwsgi-fork-hooks or --lazy-apps to its options",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def _follow_uwsgi() -> None:

@@ -18,7 +18,8 @@ import pytest
 import zcluster
 
 APPLICATION = """
-import os, zcluster
+import os, sys, time, zcluster
+from zcluster.client import channel
 from zcluster.coordination import Lock
 client = zcluster.connect(os.environ["CLUSTER"])
 jobs = client.jobs
@@ -29,6 +30,10 @@ def use():
     return f"{jobs.enqueue('shop:send').id} {client.submit(abs, -7).result(30)}"
 
 use()
+if "uwsgi" in sys.modules and "py-call-uwsgi-fork-hooks" not in sys.modules["uwsgi"].opt:
+    # A thread that runs during such a fork can block the worker, as zcluster warns. Wait until all sleep for long.
+    while any(each._until < time.monotonic_ns() + 3 * 10**9 for each in channel._channels):
+        time.sleep(0.1)
 if "REPLACE_HOOK" in os.environ:
     import uwsgi
     uwsgi.post_fork_hook = lambda: None
@@ -56,13 +61,13 @@ def cluster() -> Iterator[zcluster.LocalCluster]:
         ("gunicorn", f"--preload {GUNICORN}", "PLAIN"),
         pytest.param("pyuwsgi", UWSGI, "PLAIN", marks=pytest.mark.deep),
         pytest.param("pyuwsgi", f"--lazy-apps {UWSGI}", "PLAIN", marks=pytest.mark.deep),
-        pytest.param("pyuwsgi", f"--py-call-uwsgi-fork-hooks --threads 2 {UWSGI}", "PLAIN", marks=pytest.mark.deep),
+        ("pyuwsgi", f"--py-call-uwsgi-fork-hooks --threads 2 {UWSGI}", "PLAIN"),
         pytest.param("gunicorn", GUNICORN, "PLAIN", marks=pytest.mark.deep),
     ],
     ids=["uwsgi-own-hook", "gunicorn-preload", "uwsgi", "uwsgi-lazy", "uwsgi-python-hooks", "gunicorn"],
 )
 def test_forks_serve_and_stop(
-    cluster: zcluster.LocalCluster, tmp_path: Path, server: str, options: str, variable: str
+    cluster: zcluster.LocalCluster, tmp_path: Path, server: str, options: str, variable: str, capfd
 ) -> None:
     if find_spec(server) is None:
         pytest.skip(f"{server} is not installed")
@@ -85,6 +90,8 @@ def test_forks_serve_and_stop(
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
+    is_unsafe = options == UWSGI
+    assert ("Add --py-call-uwsgi-fork-hooks or --lazy-apps" in capfd.readouterr().err) == is_unsafe
 
 
 def get(host: str, port: int) -> bytes:
