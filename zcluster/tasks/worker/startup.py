@@ -53,8 +53,7 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     set_up_by_executor, worker_name, directory = startup.keep, worker, cluster
     _worker_number = _number_of(worker)
     _start_coverage(startup)
-    if not startup.fork_address:  # a fork has inherited the program's tracker
-        _leave_shared_memory_to_the_program()
+    _leave_shared_memory_to_the_program(is_fork=bool(startup.fork_address))
     process: Any = BaseProcess(target=loop, name=f"ZclusterProcess-{_worker_number + 1}", daemon=False)
     process._identity = (_worker_number + 1,)
     process._start_method = "fork" if startup.fork_address else None
@@ -68,13 +67,17 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     return code
 
 
-def _leave_shared_memory_to_the_program() -> None:
+def _leave_shared_memory_to_the_program(*, is_fork: bool) -> None:
     """Keep `SharedMemory` from registering with a resource tracker of this runner.
 
     The workers of a `ProcessPoolExecutor` share their program's tracker. A tracker of the runner's own would unlink
     every segment that a task has opened as soon as the runner exits, although the program still uses it.
     """
     from multiprocessing import resource_tracker
+
+    tracker: Any = resource_tracker._resource_tracker
+    if is_fork and tracker._fd is not None:  # inherited from the program; Python 3.15 closes it in a fork
+        return
 
     def except_shared_memory(track: Callable[[str, str], None]) -> Callable[[str, str], None]:
         return lambda name, rtype: None if rtype == "shared_memory" else track(name, rtype)
