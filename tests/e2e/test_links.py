@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -87,9 +88,9 @@ def test_messages_that_take_longer_than_an_election(net: Net) -> None:
     for _ in range(2):  # most of them: hardly anybody can lead for long
         net.cluster.nodes["n1"].kill()
         net.cluster.nodes["n1"].start()
-        goal = net.links.set(**weather)["slow"] + 40
+        goal = net.links.set(**weather) + Counter(slow=50, duplicated=10)
         polling = Polling()
-        while net.links.set(**weather)["slow"] < goal:
+        while any(net.links.count()[name] < goal[name] for name in ("slow", "duplicated")):
             polling.pause()
     net.finish(slow=100, duplicated=20)
 
