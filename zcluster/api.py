@@ -238,6 +238,7 @@ class Client:
 
         return iterate(self.pool.backend, self.pool.task_options, function, args, kwargs)
 
+    @overload
     def map_reduce(
         self,
         mapper: Callable[[Any], Iterable[tuple[K, Any]]],
@@ -245,6 +246,35 @@ class Client:
         inputs: Iterable[Any],
         *,
         combine: Callable[[K, Any], Any] | None = None,
+        fold: Callable[[Any, Any], Any] | None = None,
+        partitions: int | None = None,
+        output: Where | None = None,
+        scratch: Where | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]: ...
+
+    @overload
+    def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, T]]],
+        reducer: Iterable[Any] | None = None,
+        inputs: Iterable[Any] | None = None,
+        *,
+        fold: Callable[[Any, Any], Any],
+        partitions: int | None = None,
+        output: Where | None = None,
+        scratch: Where | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]: ...
+
+    def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, Any]]],
+        reducer: Callable[[K, Any], T] | Iterable[Any] | None = None,
+        inputs: Iterable[Any] | None = None,
+        *,
+        combine: Callable[[K, Any], Any] | None = None,
+        fold: Callable[[Any, Any], Any] | None = None,
         partitions: int | None = None,
         output: str | os.PathLike[str] | None = None,
         scratch: str | os.PathLike[str] | None = None,
@@ -257,8 +287,11 @@ class Client:
         Args:
             mapper: takes an item, and yields (key, value) pairs.
             reducer: takes a key and the sequence of its values in the order of the inputs, and returns a value.
+                With `fold` it gets a list of the one folded value, and may be None or left out.
             inputs: any iterable, or `zcluster.lines(...)` or `zcluster.rows(...)`, which the workers read themselves.
             combine: like `reducer`, but replaces some of a key's values by one before the shuffle, any number of times.
+            fold: an associative function that makes one value of two, in place of `combine`, as in
+                `map_reduce(mapper, inputs, fold=operator.add)`. It may change its first argument and return it.
             partitions: the number of reduce tasks and of part files. By default at least two for each worker.
             output: a new directory for the results as text, which appears when it is complete.
             scratch: a directory for temporary files that all workers see. By default the system's.
@@ -268,7 +301,7 @@ class Client:
         """
         from zcluster.mapreduce.client import map_reduce
 
-        return map_reduce(self.pool, mapper, reducer, inputs, combine, partitions, output, scratch, progress)
+        return map_reduce(self.pool, mapper, reducer, inputs, combine, fold, partitions, output, scratch, progress)
 
     def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
         """Construct `cls(*args, **kwargs)` in a process of its own, and return a handle whose methods return futures.

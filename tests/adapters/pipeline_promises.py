@@ -132,6 +132,7 @@ def map_reduce(client: zcluster.Client) -> None:
         counts = run(words, total, zcluster.lines(f"{root}/*.log*"), combine=total, output=root / "out")
         assert dict(counts) == {"to": 2, "be": 3, "or": 1, "not": 1}
         assert (root / "out" / "_SUCCESS").exists()
+        assert dict(run(words, zcluster.lines(f"{root}/*.log*"), fold=lambda a, b: a + b)) == dict(counts)
         del counts
         with pytest.raises(AttributeError, match="split"):
             run(words, total, ["fine", None], output=root / "failed")

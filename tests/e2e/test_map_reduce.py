@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import operator
 import os
 import pickle
 import random
@@ -93,6 +94,15 @@ def test_words_of_files_are_counted_into_the_result_and_the_output(client, place
     assert (dict(result), dict(result), len(result)) == (expected, expected, len(expected))
     assert sorted(os.listdir("new/out")) == ["_SUCCESS", "part-00000", "part-00001", "part-00002"]
     assert read_output(place / "new/out") == sorted(expected.items())
+
+
+def test_a_fold_needs_no_reducer_and_may_have_one(client, place: Path) -> None:
+    text = ["to be or", "not to be"]
+    counts = client.map_reduce(words, text, fold=operator.add, output=place / "out", scratch=place)
+    assert sorted(counts) == read_output(place / "out") == [("be", 2), ("not", 1), ("or", 1), ("to", 2)]
+    for reducer in (None, total):
+        assert dict(client.map_reduce(words, reducer, text, fold=lambda a, b: a + b)) == dict(counts)
+    assert dict(client.map_reduce(words, inputs=text, fold=operator.add)) == dict(counts)
 
 
 def test_no_input_gives_an_empty_result_and_empty_parts(client, place: Path) -> None:
@@ -262,6 +272,10 @@ def test_a_large_result_stays_on_disk_until_it_is_closed_or_dropped(client, plac
         ({"mapper": [1]}, zcluster.WrongType, "mapper must be a function"),
         ({"reducer": by_digit}, zcluster.WrongType, "not yield"),
         ({"combine": True}, zcluster.WrongType, "combine must be a function"),
+        ({"reducer": None}, zcluster.WrongType, "reducer must be a function.*fold="),
+        ({"fold": 0}, zcluster.WrongType, "fold must be a function"),
+        ({"fold": max, "combine": total}, zcluster.InvalidInput, "leave out combine"),
+        ({"fold": max, "inputs": None}, zcluster.WrongType, "inputs must be an iterable"),
         ({"partitions": 0}, zcluster.InvalidInput, "at least 1"),
         ({"partitions": 2.0}, zcluster.WrongType, "whole number"),
         ({"output": "s3://bucket/out"}, zcluster.InvalidInput, "local or mounted"),

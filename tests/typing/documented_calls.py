@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import multiprocessing
+import operator
 from collections.abc import Iterator
 from pathlib import Path
 from typing import assert_type
@@ -257,3 +258,17 @@ async def actors(client: zcluster.Client) -> None:
     assert_type([actor.name for actor in await client.aio.actors.list()], list[str])
     client.actor(Model, "heavy")  # rejected
     client.actors.end(1)  # rejected
+
+
+def map_reduce(client: zcluster.Client) -> None:
+    def words(line: str) -> Iterator[tuple[str, int]]:
+        yield line, 1
+
+    def shown(word: str, counts: list[int]) -> str:
+        return str(sum(counts))
+
+    lines = zcluster.lines("*.txt")
+    assert_type(dict(client.map_reduce(words, shown, lines)), dict[str, str])
+    assert_type(dict(client.map_reduce(words, lines, fold=operator.add)), dict[str, int])
+    assert_type(dict(client.map_reduce(words, shown, lines, fold=operator.add)), dict[str, str])
+    client.map_reduce(words, lines)  # rejected

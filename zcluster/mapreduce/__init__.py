@@ -22,6 +22,7 @@ Python jobs:
     lines      splits of text files, whose bytes come from `input_files` and `compression`
     rows       splits of CSV, TSV and JSON Lines files; `delimited` parses the first two
     functions  the job that calls the mapper, the combiner and the reducer
+    folding    a function of two values, applied to many
     groups     the values of one key, in memory or on disk
     keys       one byte string for all keys that are equal
     text       the format of part files

@@ -10,6 +10,7 @@ from typing import Any, Final
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.mapreduce.batches import Batches, short_repr
 from zcluster.mapreduce.driver import SPLITS_PER_WORKER, Run, Where, split_size
+from zcluster.mapreduce.folding import Fold
 from zcluster.mapreduce.functions import FunctionJob, Mapper, Reduced, Reducer
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.result import MapReduceResult
@@ -26,19 +27,27 @@ DEFAULT_PARTITIONS_MAX: Final = 256
 def map_reduce(
     pool: TaskPool,
     mapper: Mapper,
-    reducer: Reducer,
-    inputs: Iterable[Any],
+    reducer: Any,
+    inputs: Any,
     combine: Reducer | None,
+    fold: Fold | None,
     partitions: int | None,
     output: Where | None,
     scratch: Where | None,
     progress: bool,
 ) -> MapReduceResult[Any, Any]:
     """See `zcluster.api.Client.map_reduce`."""
+    if fold is not None and inputs is None:
+        reducer, inputs = None, reducer
     _check_function("mapper", mapper)
-    _check_function("reducer", reducer)
+    if reducer is not None or fold is None:
+        _check_function("reducer", reducer)
     if combine is not None:
         _check_function("combine", combine)
+    if fold is not None:
+        _check_function("fold", fold)
+        if combine is not None:
+            raise InvalidInput("fold and combine cannot be used together; leave out combine, because fold does its job")
     _check_inputs(inputs)
     workers = max(1, pool.backend.count_workers())
     if partitions is None:
@@ -49,7 +58,7 @@ def map_reduce(
     elif partitions < 1:
         raise InvalidInput(f"partitions must be at least 1, not {partitions}")
 
-    job = FunctionJob(mapper, reducer, combine)
+    job = FunctionJob(mapper, reducer, combine, fold)
     reduced: list[Reduced] = []
     with Run(pool, partitions, output, scratch, progress) as run:
         if isinstance(inputs, Lines | Rows):
@@ -68,7 +77,8 @@ def map_reduce(
 def _check_function(name: str, function: object) -> None:
     if not callable(function):
         raise WrongType(
-            f"{name} must be a function, not {short_repr(function)}; call map_reduce(mapper, reducer, inputs)"
+            f"{name} must be a function, not {short_repr(function)}; call map_reduce(mapper, reducer, inputs) "
+            "or map_reduce(mapper, inputs, fold=function)"
         )
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         raise WrongType(f"{name} must not be `async def`; call asyncio.run() inside an ordinary function")

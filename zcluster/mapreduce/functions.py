@@ -4,6 +4,9 @@ A record of its shuffle is (encoded key, size in memory, key, packed values). It
 times faster than a named one. A key with many values has several records. Jobs with many keys spend their time on
 records, so these have two short forms: a single value stands without a list, and a key that is a `str` stands as "",
 because the encoded key holds its text.
+
+A job with a `fold` folds each number into its key's running value at once. Other values wait in the buffer, packed, and
+the fold serves as their combiner. They must be copied anyway, and as live objects they would have no known size.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from zcluster.mapreduce import files, job
 from zcluster.mapreduce.batches import Batch, short_repr
 from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.files import Extent
-from zcluster.mapreduce.groups import SMALL_INT, SMALL_TYPES, VALUE_BYTES, StoredValues, cut, pack, unpack
+from zcluster.mapreduce.folding import Fold, fold_values
+from zcluster.mapreduce.groups import SMALL_BITS, SMALL_TYPES, VALUE_BYTES, StoredValues, cut, pack, unpack
 from zcluster.mapreduce.job import Job, Task
 from zcluster.mapreduce.keys import encode_key
 from zcluster.mapreduce.shuffle import Records, partition_of
@@ -61,10 +65,14 @@ class FunctionJob(Job):
     sort_key = itemgetter(0)
     record_size = itemgetter(1)  # type: ignore[assignment]
 
-    def __init__(self, mapper: Mapper, reducer: Reducer, combine: Reducer | None) -> None:
+    def __init__(
+        self, mapper: Mapper, reducer: Reducer | None, combine: Reducer | None, fold: Fold | None = None
+    ) -> None:
+        assert (reducer is not None) if fold is None else (combine is None)
         self.mapper = mapper
         self.reducer = reducer
         self.combine = combine
+        self.fold = fold
 
     def map(self, split: Any, task: Task) -> Mapped:
         began = time.monotonic()
@@ -81,16 +89,22 @@ class FunctionJob(Job):
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced:
         path, file = task.create(task.layout.results, "result")
-        reducer, output = self.reducer, task.output
+        fold, reducer, output = self.fold, self.reducer, task.output
         keys: list[Any] = []
         results: list[Any] = []
         count, room = 0, files.BLOCK_BYTES
         for key_length, key, values in _groups(batches, task):
+            if fold is not None and len(values) > 1:
+                try:
+                    values = [fold_values(fold, values)]
+                except Exception as error:
+                    error.add_note(f"while folding the key {short_repr(key)}")
+                    raise
             try:
-                result = reducer(key, values)
+                result = values[0] if reducer is None else reducer(key, values)
                 if output is not None:
                     output.write(format_line(key, result))
-                if type(result) is not int or not -SMALL_INT < result < SMALL_INT:
+                if type(result) is not int or result.bit_length() > SMALL_BITS:
                     result = pack(result, task.codec)
                     room -= length_hint(result)
             except Exception as error:
@@ -111,7 +125,8 @@ class _MapBuffer:
 
     def __init__(self, functions: FunctionJob, task: Task) -> None:
         self._mapper = functions.mapper
-        self._combine = functions.combine
+        self._fold = fold = functions.fold
+        self._combine = functions.combine if fold is None else lambda key, values: fold_values(fold, values)
         self._task = task
         self._groups: dict[Any, Any] = {}  # a list of packed values, or a single one
         self._encoded_keys: list[bytes] = []  # of the keys that are not strings, in the order of `_groups`
@@ -121,8 +136,9 @@ class _MapBuffer:
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
         mapper, groups, room, dumps = self._mapper, self._groups, self._room, self._task.codec.dumps
-        find, add_encoded = groups.get, self._encoded_keys.append
-        last_small = None
+        fold, find, add_encoded = self._fold, groups.get, self._encoded_keys.append
+        last_small = _ABSENT
+        foldable = None  # the type of running value that the current value is folded into at once
         position = 0
         try:
             for position, item in enumerate(items):  # noqa: B007
@@ -130,17 +146,22 @@ class _MapBuffer:
                 if type(pairs) is not GeneratorType and type(pairs) is not list:
                     _check_pairs(pairs)
                 for pair in pairs:
-                    if type(pair) is not tuple or len(pair) != 2:
+                    if type(pair) is not tuple:
                         _check_pair(pair)
-                    key, value = pair
+                    try:
+                        key, value = pair
+                    except ValueError:
+                        _check_pair(pair)
+                        raise
                     if value is not last_small:  # often every value is the same 1
                         kind = type(value)
-                        if (kind is int and -SMALL_INT < value < SMALL_INT) or kind in SMALL_TYPES:
-                            last_small = value
+                        if (kind is int and value.bit_length() <= SMALL_BITS) or kind in SMALL_TYPES:
+                            last_small, foldable = value, None if fold is None else kind
                             room -= VALUE_BYTES
                         else:
                             if kind is not str:
                                 value = dumps(value)
+                            last_small, foldable = _ABSENT, None
                             room -= VALUE_BYTES + len(value)
                             self._has_sized_values = True
                     try:
@@ -148,7 +169,17 @@ class _MapBuffer:
                     except TypeError:  # not hashable
                         encode_key(key)
                         raise
-                    if type(values) is list:
+                    if type(values) is foldable:
+                        try:
+                            value = fold(values, value)  # type: ignore[misc]
+                        except Exception as error:
+                            error.add_note(f"while folding the key {short_repr(key)}")
+                            raise
+                        if type(value) is not float and (type(value) is not int or value.bit_length() > SMALL_BITS):
+                            value = self._pack(value)
+                            room -= length_hint(value)
+                        groups[key] = value
+                    elif type(values) is list:
                         values.append(value)
                     elif values is not _ABSENT:
                         groups[key] = [values, value]
@@ -166,6 +197,12 @@ class _MapBuffer:
             error.add_note(f"while mapping {locate(position)}")
             raise
         self._room = room
+
+    def _pack(self, value: Any) -> Any:
+        packed = pack(value, self._task.codec)
+        if type(packed) is str or type(packed) is bytes:
+            self._has_sized_values = True
+        return packed
 
     def _make_room(self) -> int:
         """Combine, and spill unless that has freed most of the buffer. Return the free bytes."""
@@ -204,13 +241,12 @@ class _MapBuffer:
                     if self._has_sized_values:
                         value = _combine_in_parts(combine, key, values, codec)
                     else:
-                        value = pack(combine(key, values), codec)
+                        value = self._pack(combine(key, values))
                 except Exception as error:
-                    error.add_note(f"while combining the key {short_repr(key)}")
+                    verb = "combining" if self._fold is None else "folding"
+                    error.add_note(f"while {verb} the key {short_repr(key)}")
                     raise
                 self._groups[key] = value
-                if type(value) is str or type(value) is bytes:
-                    self._has_sized_values = True
 
     def spill(self) -> None:
         partitions = self._task.partitions
@@ -259,7 +295,7 @@ def _check_pair(pair: Any) -> None:
         raise WrongType(
             f"the mapper gave {short_repr(pair)}, which is not a (key, value) pair; "
             "write `yield key, value`, or return a list of pairs"
-        )
+        ) from None
 
 
 def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[int, Any, Sequence[Any]]]:

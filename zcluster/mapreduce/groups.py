@@ -20,14 +20,14 @@ from zcluster.mapreduce.files import Extent
 
 VALUE_BYTES: Final = 64
 """The memory of a packed value in a list, without its `len`."""
-SMALL_INT: Final = 1 << 128
+SMALL_BITS: Final = 128
 SMALL_TYPES: Final = frozenset((float, bool, type(None)))
 
 
 def pack(value: Any, codec: Codec) -> Any:
     """Raises: Unpicklable."""
     kind = type(value)
-    if (kind is int and -SMALL_INT < value < SMALL_INT) or kind is str or kind in SMALL_TYPES:
+    if (kind is int and value.bit_length() <= SMALL_BITS) or kind is str or kind in SMALL_TYPES:
         return value
     return codec.dumps(value)
 

@@ -7,6 +7,7 @@ import errno
 import gc
 import io
 import json
+import operator
 import os
 import pickle
 import random
@@ -15,6 +16,7 @@ from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from functools import reduce
 from pathlib import Path
 
 import numpy as np
@@ -45,8 +47,8 @@ def tiny_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 def run(tmp_path: Path):
     """Run a job with a map task for each list of items, and return the pairs of its result."""
 
-    def run(mapper, reducer, *splits, combine=None, partitions=2):
-        functions, layout = FunctionJob(mapper, reducer, combine), Layout(partitions, tmp_path, tmp_path, None)
+    def run(mapper, reducer, *splits, combine=None, fold=None, partitions=2):
+        functions, layout = FunctionJob(mapper, reducer, combine, fold), Layout(partitions, tmp_path, tmp_path, None)
         mapped = [map_task(functions, layout, number, Batch(0, list(items))) for number, items in enumerate(splits)]
         spills = [name for outcome in mapped for name in outcome.spills]
         classes = {token: kind for outcome in mapped for token, kind in outcome.classes.items()}
@@ -110,6 +112,116 @@ def test_a_combiner_may_return_another_kind_of_value_than_the_mapper(run) -> Non
         return sum(values, Decimal())
 
     assert run(one_pair, add, [("k", 1)] * 1_000, combine=add) == [("k", 1_000)]
+
+
+def join_digits(first, second):
+    return int(f"{first}{second}")
+
+
+@pytest.mark.parametrize(
+    ("fold", "value"),
+    [
+        (operator.add, lambda n: 1),
+        (operator.add, lambda n: [1, 0.5, True, 2**200 * (n == 700)][n % 4]),
+        (operator.add, str),
+        (operator.add, lambda n: b"%d" % n),
+        (operator.iadd, lambda n: [n]),
+        (operator.ior, lambda n: {n % 90}),
+        (join_digits, lambda n: n % 9 + 1),
+        (lambda first, second: first, lambda n: [None, n, [n]][n % 3]),
+        (lambda first, second: second, lambda n: [None, n, [n]][n % 3]),
+        (lambda first, second: first if first == second else None, lambda n: date(2026, 1, 1 + n // 800)),
+    ],
+    ids=["ones", "numbers", "strings", "bytes", "lists", "sets", "growing number", "first", "last", "None as a result"],
+)
+def test_a_fold_gives_what_functools_reduce_gives(run, fold, value, tmp_path: Path) -> None:
+    keys = random.Random(SEED).choices(["hot"] * 200 + [None, 1, 1.0, True, (1, "a"), *range(100)], k=900)
+    groups = defaultdict(list)
+    for number, key in enumerate(keys):
+        groups[key].append(value(number))
+
+    result = run(lambda n: [(keys[n], value(n))], None, range(600), [], range(600, 610), range(610, 900), fold=fold)
+
+    assert dict(result) == {key: reduce(fold, values) for key, values in groups.items()}
+    assert sorted(repr(key) for key, _ in result) == sorted(map(repr, groups))
+    assert len(list(tmp_path.glob("spill-*"))) > 3, "no task has spilled twice"
+
+
+def test_a_number_is_folded_before_the_mapper_goes_on(run, tmp_path: Path) -> None:
+    sums = []
+
+    def add(first, second):
+        sums.append(first + second)
+        return sums[-1]
+
+    def mapper(count):
+        for number in range(count):
+            yield "k", 1
+            assert len(sums) == number
+
+    assert run(mapper, None, [5_000], fold=add) == [("k", 5_000)]
+    assert len(list(tmp_path.glob("spill-*"))) == 1
+
+
+def test_a_reducer_gets_the_folded_value_in_a_list(run) -> None:
+    splits = [("many", 1), ("many", 2), ("one", 5)], [("many", 4)]
+    assert dict(run(one_pair, lambda key, values: values, *splits, fold=operator.add)) == {"many": [7], "one": [5]}
+
+
+def test_a_fold_may_change_an_object_that_the_mapper_yields_again(run) -> None:
+    shared = [[0]]
+
+    def mapper(number):
+        shared[0][0] = number
+        yield from [("a", shared), ("b", shared)]
+
+    expected = [[number] for number in range(50)]
+    assert dict(run(mapper, None, range(40), range(40, 50), fold=operator.iadd)) == {"a": expected, "b": expected}
+    assert shared == [[49]]
+
+
+@pytest.mark.parametrize("splits", [[[1, 2]], [[1], [2]]], ids=["in the map task", "in the reduce task"])
+def test_a_fold_that_returns_nothing_is_refused(run, splits) -> None:
+    with pytest.raises(WrongType, match=r"returned None for a set.*operator\.ior") as raised:
+        run(lambda number: [("k", {number})], None, *splits, fold=set.update)
+    assert raised.value.__notes__ == ["while folding the key 'k'"]
+
+
+@pytest.mark.parametrize("error", [KeyError, StopIteration])
+@pytest.mark.parametrize("splits", [[[1, 2]], [["a"] * 40], [[1], [2]]], ids=["numbers", "strings", "two tasks"])
+def test_a_failure_of_the_fold_names_the_key(run, splits, error: type[Exception]) -> None:
+    def fail(first, second):
+        raise error
+
+    with pytest.raises(error) as raised:
+        run(lambda value: [("k", value)], None, *splits, fold=fail)
+    assert raised.value.__notes__[0] == "while folding the key 'k'"
+
+
+def test_a_fold_joins_many_values_without_copying_all_for_each(run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job, "BUFFER_BYTES", 1 << 20)
+    copied = []
+
+    def join(first, second):
+        copied.append(len(first) + len(second))
+        return first + second
+
+    assert run(one_pair, None, [("k", "x")] * 1_001, fold=join) == [("k", "x" * 1_001)]
+    assert len(copied) == 1_000
+    assert sum(copied) < 20 * 1_000
+
+
+@pytest.mark.parametrize(
+    ("fold", "value"),
+    [(operator.mul, 2**127), (operator.add, "x" * 16), (operator.iadd, [bytes(16)])],
+    ids=["int", "str", "list"],
+)
+def test_growing_running_values_are_spilled(run, fold, value, tmp_path: Path) -> None:
+    result = run(lambda number: [(number % 10, value)], None, range(3_000), fold=fold)
+    assert dict(result) == dict.fromkeys(range(10), value**300 if fold is operator.mul else value * 300)
+    sizes = [path.stat().st_size for path in tmp_path.glob("spill-*")]
+    assert len(sizes) > 1
+    assert max(sizes) < 1.5 * job.BUFFER_BYTES
 
 
 def test_the_values_of_a_hot_key_are_a_sequence_on_disk(run) -> None:
