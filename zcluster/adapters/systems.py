@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.services.backend import ServiceBackend
     from zcluster.streams.backend import StreamBackend
+    from zcluster.streams.cluster import ClusterStreams
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.cluster import ClusterTaskBackend
     from zcluster.tasks.client.pool import TaskPool
@@ -140,6 +141,7 @@ class ClusterSystem(System):
         self.address = spec.directory
         self.spec = spec
         self._has_actors = False
+        self._streams: dict[bool, ClusterStreams] = {}  # by `blocking`; all handles share one, which counts refusals
 
     def open_kv(self) -> KV:
         from zcluster.client.kv.blocking import KV
@@ -179,9 +181,12 @@ class ClusterSystem(System):
         return ClusterServices(self.spec.directory)
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
-        from zcluster.streams.cluster import ClusterStreams
+        store, streams = kv().backend, self._streams.get(blocking)
+        if streams is None or streams.store is not store:  # a forked child has another store
+            from zcluster.streams.cluster import ClusterStreams
 
-        return ClusterStreams(kv().backend)
+            streams = self._streams[blocking] = ClusterStreams(store)
+        return streams
 
     def __reduce__(self) -> tuple[Callable[..., System], tuple[Any, ...]]:
         return running_cluster, (self.spec.directory,)

@@ -15,7 +15,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
@@ -109,37 +109,39 @@ def next_state(prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps
 
 def call_seconds(deadline: float) -> float:
     """The timeout of one call, for a recipe that should end at this monotonic time."""
-    return min(CALL_S, max(CALL_S_MIN, deadline - time.monotonic()))
+    return CALL_S if deadline == math.inf else min(CALL_S, max(CALL_S_MIN, deadline - time.monotonic()))
 
 
 def run(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
     """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls."""
-    with closing(steps):
-        try:
-            step = next(steps)
-            while True:
-                try:
-                    result = _perform(kv, step, deadline)
-                except BaseException as error:
-                    step = steps.throw(error)
+    try:
+        step = next(steps)
+        while True:
+            try:
+                result = None
+                if callable(step):
+                    result = step(kv, call_seconds(deadline))
                 else:
-                    step = steps.send(result)
-        except StopIteration as done:
-            value: T = done.value
-            return value
+                    _wait(kv, step)
+            except BaseException as error:
+                step = steps.throw(error)
+            else:
+                step = steps.send(result)
+    except StopIteration as done:
+        value: T = done.value
+        return value
+    finally:
+        steps.close()
 
 
-def _perform(kv: Any, step: Step, deadline: float) -> Any:
+def _wait(kv: Any, step: Change | Sleep) -> None:
     if isinstance(step, Change):
         try:
             _watch(kv, step)
         except LimitReached:
             time.sleep(min(POLL_S, step.seconds))
-    elif isinstance(step, Sleep):
-        (step.wakeup or threading.Event()).wait(min(step.seconds, threading.TIMEOUT_MAX))
     else:
-        return step(kv, call_seconds(deadline))
-    return None
+        (step.wakeup or threading.Event()).wait(min(step.seconds, threading.TIMEOUT_MAX))
 
 
 def _watch(kv: Any, awaited: Change) -> None:
@@ -153,24 +155,25 @@ def _watch(kv: Any, awaited: Change) -> None:
 
 async def run_async(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
     """`run` in an event loop; `kv` is that of `client.aio`."""
-    with closing(steps):
-        try:
-            step = next(steps)
-            while True:
-                try:
-                    result = await _perform_async(kv, step, deadline)
-                except GeneratorExit:  # the coroutine is being destroyed and cannot await a cleanup
-                    raise
-                except BaseException as error:
-                    step = steps.throw(error)
-                else:
-                    step = steps.send(result)
-        except StopIteration as done:
-            value: T = done.value
-            return value
+    try:
+        step = next(steps)
+        while True:
+            try:
+                result = await (step(kv, call_seconds(deadline)) if callable(step) else _wait_async(kv, step))
+            except GeneratorExit:  # the coroutine is being destroyed and cannot await a cleanup
+                raise
+            except BaseException as error:
+                step = steps.throw(error)
+            else:
+                step = steps.send(result)
+    except StopIteration as done:
+        value: T = done.value
+        return value
+    finally:
+        steps.close()
 
 
-async def _perform_async(kv: Any, step: Step, deadline: float) -> Any:
+async def _wait_async(kv: Any, step: Change | Sleep) -> None:
     import asyncio  # only here, so that blocking callers do not load it
 
     if isinstance(step, Change):
@@ -178,13 +181,10 @@ async def _perform_async(kv: Any, step: Step, deadline: float) -> Any:
             await _watch_async(kv, step)
         except LimitReached:
             await asyncio.sleep(min(POLL_S, step.seconds))
-    elif isinstance(step, Sleep):
+    else:
         with suppress(TimeoutError):
             async with asyncio.timeout(None if step.seconds == math.inf else step.seconds):
                 await (step.wakeup or asyncio.Event()).wait()
-    else:
-        return await step(kv, call_seconds(deadline))
-    return None
 
 
 async def _watch_async(kv: Any, awaited: Change) -> None:

@@ -62,15 +62,15 @@ class BaseStream:
         return f"<zcluster.{type(self).__name__} {self.name!r}>"
 
     def _append(self, value: bytes, key: str | None, expect: int | None, timeout: float) -> Steps[int]:
-        record = checked_record(key, value, self.backend.record_bytes_max)
-        return (yield from self._send(record, checked_expect(expect), timeout)).start
+        backend = self.client.stream_backend
+        record = checked_record(key, value, backend.record_bytes_max)
+        return (yield from self._send(backend, record, checked_expect(expect), timeout)).start
 
     def _append_all(self, records: Iterable[Item], expect: int | None, timeout: float) -> Steps[range]:
-        checked = checked_records(records, self.backend.record_bytes_max)
-        return self._send(checked, checked_expect(expect), timeout)
+        backend = self.client.stream_backend
+        return self._send(backend, checked_records(records, backend.record_bytes_max), checked_expect(expect), timeout)
 
-    def _send(self, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
-        backend = self.backend
+    def _send(self, backend: StreamBackend, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
         try:
             return (yield from backend.append(self.name, records, expect, timeout))
         except (Busy, NoQuorum, Unknown):
