@@ -120,25 +120,20 @@ def job(
 ) -> Function:
     """Mark a function, or an `async def`, as one that `client.jobs.enqueue` accepts. It can still be called directly.
 
-    Durations are seconds or timedeltas.
-
     Args:
         name: the name under which its jobs are stored; by default `module:function`.
-        queue: the queue of its jobs.
-        priority: jobs with a higher priority start first.
+        queue, priority: the queue of its jobs, in which those with a higher priority start first.
         retries: the number of further attempts after an exception or a timeout.
-        backoff: the wait before the first retry. It doubles with each further one, up to `backoff_max`.
-        timeout: the time after which an attempt is stopped.
+        backoff, backoff_max: the wait before the first retry, which then doubles, and its limit (by default a day).
+        timeout: the time after which an attempt is stopped. Like all durations, seconds or a timedelta.
         concurrency: the number of its jobs that may run at once.
         rate: the number of its jobs that may start per period, such as "10/s" or "3/5m". Starts are evenly spaced.
-        cron: a cron line. A job without arguments is made at each of its times.
-        every: like `cron`, for a fixed interval.
+        cron, every: a cron line, or a fixed interval. A job without arguments is made at each of its times.
         timezone: the time zone of `cron`, such as "Europe/Berlin"; by default UTC.
         rerun: with False, a job whose process is lost fails instead of running again.
         keep: how long a job stays after it is done or cancelled.
         keep_failed: how long a failed job stays; by default until it is retried or cancelled.
         retry_on: the exception classes that are retried; by default all. A timeout is a `zcluster.TaskTimeout`.
-        backoff_max: the longest wait before a retry; by default a day.
         jitter: each wait before a retry is shortened at random by up to this fraction, from 0 to 1.
         overlap: the number of its runs that may share one process, as coroutines or on threads.
         expires: a job that has not begun this long after it was due is cancelled.
