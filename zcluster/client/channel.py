@@ -39,7 +39,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
-from typing import Any, ClassVar, Final, Protocol, cast
+from typing import Any, ClassVar, Final, Protocol, TypeVar, cast
 
 import zmq
 
@@ -75,6 +75,8 @@ DRIVER_CHECK_NS: Final = 50 * 10**6
 """The interval at which the background thread checks whether a caller is still driving."""
 _SLEEP_S_MAX: Final = 3600.0
 _SLEEP_NS_MAX: Final = 3600 * 10**9
+
+T = TypeVar("T")
 
 
 # -- the process's ZeroMQ context -------------------------------------------------------------------------------------
@@ -150,6 +152,7 @@ class SocketSet:
 
     Attributes:
         unread: The keys to read before sleeping, regardless of their descriptors.
+        blocked: The keys whose last send failed.
     """
 
     def __init__(
@@ -157,11 +160,11 @@ class SocketSet:
     ) -> None:
         self._poller = poller
         self.unread: set[int] = set()
+        self.blocked: set[int] = set()
         self._options: dict[str, Any] = {"security": security, "probe": probe, "message_bytes_max": message_bytes_max}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}
         self._receivers: dict[int, DatagramReceiver] = {}
         self._keys: dict[int, int] = {}  # descriptor -> key
-        self._blocked: set[int] = set()
         self._endpoints: dict[int, str] = {}
         self._sent: dict[int, int] = {}  # ZeroMQ messages since the last datagram link
         self._links: dict[int, DatagramLink] = {}
@@ -197,7 +200,7 @@ class SocketSet:
         """Close a key's socket, if it has one."""
         self._end_link(key)
         socket, receiver = self._sockets.pop(key, None), self._receivers.pop(key, None)
-        self._blocked.discard(key)
+        self.blocked.discard(key)
         self.unread.discard(key)
         self._sockets_ready.discard(key)
         if socket is not None:
@@ -217,34 +220,29 @@ class SocketSet:
 
     def send(self, key: int, parts: Sequence[Part]) -> bool:
         """Send one message without blocking. Return False if the key is not connected or its queue is full."""
+        link = self._links.get(key)
+        if link is not None and link.accepted:
+            as_datagram = link.send(parts)
+            if as_datagram:
+                return True
+            if as_datagram is None:
+                self._end_link(key)
         socket = self._sockets.get(key)
         if socket is None:
             return False
-        if self._send_datagram(key, parts):
-            return True
         sent = True
         try:
             send_multipart(socket, parts, SHARED_BYTES)
-            if self._blocked:
-                self._blocked.discard(key)
+            if self.blocked:
+                self.blocked.discard(key)
         except zmq.Again:
-            self._blocked.add(key)
+            self.blocked.add(key)
             sent = False
         if sent:
             self._count_sent(key)
         if is_readable(socket) or (not sent and is_writable(socket)):
             self._mark_unread(key)  # the attempt may have consumed the edge that announced it
         return sent
-
-    def _send_datagram(self, key: int, parts: Sequence[Part]) -> bool:
-        """Send a message as a datagram if the server accepts them and it fits. Return whether it was sent."""
-        link = self._links.get(key)
-        if link is None or not link.accepted:
-            return False
-        sent = link.send(parts)
-        if sent is None:
-            self._end_link(key)
-        return bool(sent)
 
     def _count_sent(self, key: int) -> None:
         """Count a ZeroMQ message, and offer datagrams at the threshold. A failed offer doubles the threshold."""
@@ -259,12 +257,12 @@ class SocketSet:
             link = DatagramLink(self._endpoints[key])
         except OSError:  # older nodes, and nodes reached by tcp, take no datagrams
             return
-        if link.fileno() >= DESCRIPTORS_MAX:
+        if link.fd >= DESCRIPTORS_MAX:
             link.close()
             return
         self._links[key] = link
-        self._poller.register(link.fileno(), select.POLLIN)
-        self._keys[link.fileno()] = key  # last, so that an interrupt cannot leave a key without its registration
+        self._poller.register(link.fd, select.POLLIN)
+        self._keys[link.fd] = key  # last, so that an interrupt cannot leave a key without its registration
         try:
             send_multipart(self._sockets[key], link.offer())
         except zmq.Again:
@@ -277,7 +275,7 @@ class SocketSet:
             if link.accepted:
                 self._sent[key] = 0
             self._datagrams_ready.discard(key)
-            self._unregister(link.fileno())
+            self._unregister(link.fd)
             link.close()
 
     def announced(self, descriptor: int) -> None:
@@ -286,7 +284,7 @@ class SocketSet:
         if key is None:
             return
         link = self._links.get(key)
-        if link is not None and link.fileno() == descriptor:
+        if link is not None and link.fd == descriptor:
             self.unread.add(key)
             self._datagrams_ready.add(key)
         else:
@@ -301,7 +299,13 @@ class SocketSet:
         """Return a key's pending messages. After MESSAGES_PER_TURN of them, the key stays unread."""
         messages: list[list[bytes]] = []
         if key in self._datagrams_ready:
-            messages = self._receive_answers(key)
+            self._datagrams_ready.remove(key)  # the descriptor signals again if messages are left
+            link = self._links[key]
+            messages = link.receive_answers(MESSAGES_PER_TURN)
+            if not link.accepted:
+                link.accepted = [ACCEPTED] in [message[:1] for message in messages]
+            elif messages and not messages[-1][0]:
+                self._end_link(key)  # the server has forgotten this client
             if key not in self._sockets_ready:
                 return messages
         self._sockets_ready.discard(key)
@@ -313,17 +317,6 @@ class SocketSet:
                 break
         return messages
 
-    def _receive_answers(self, key: int) -> list[list[bytes]]:
-        """Return the pending messages of a datagram link. Its descriptor signals again if more are left."""
-        self._datagrams_ready.discard(key)
-        link = self._links[key]
-        messages = link.receive_answers(MESSAGES_PER_TURN)
-        if not link.accepted:
-            link.accepted = [ACCEPTED] in [message[:1] for message in messages]
-        elif messages and not messages[-1][0]:
-            self._end_link(key)  # the server has forgotten this client
-        return messages
-
     def _receive_datagram(self, key: int) -> list[bytes] | None:
         receiver = self._receivers.get(key)
         datagram = receiver.receive() if receiver is not None else None
@@ -331,9 +324,9 @@ class SocketSet:
 
     def is_freed(self, key: int) -> bool:
         """Return True, once, when a key whose send failed is writable again."""
-        if key not in self._blocked or not is_writable(self._sockets[key]):
+        if key not in self.blocked or not is_writable(self._sockets[key]):
             return False
-        self._blocked.discard(key)
+        self.blocked.discard(key)
         return True
 
     def close(self) -> None:
@@ -346,7 +339,7 @@ SignalHandler = Callable[[int, FrameType | None], Any]
 
 
 class Shield:
-    """Defers Ctrl-C on the main thread, except inside `open()`.
+    """Defers Ctrl-C on the main thread, except inside `interruptible`.
 
     Python runs signal handlers between any two bytecodes of the main thread: for example between receiving a message
     and recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make
@@ -402,8 +395,16 @@ class Shield:
             finally:
                 self._call_pending()
 
-    def open(self) -> _Opening:
-        return _Opening(self if self._outer is None else self._outer[0])
+    def interruptible(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function during which Ctrl-C is raised at once, including one that was deferred before."""
+        shield = self if self._outer is None else self._outer[0]
+        try:
+            shield._shut = False
+            if shield._pending:
+                shield._call_pending()
+            return function(*arguments)
+        finally:
+            shield._shut = True
 
     def __exit__(self, *_: object) -> None:
         if self._outer is not None:
@@ -420,28 +421,6 @@ class Shield:
 
 # The thread that forks becomes the child's main thread, and is not in the shield of the parent's.
 os.register_at_fork(after_in_child=lambda: setattr(Shield, "_outermost", None))
-
-
-class _Opening:
-    """A section in which Ctrl-C is raised at once."""
-
-    __slots__ = ("_shield",)
-
-    def __init__(self, shield: Shield) -> None:
-        self._shield = shield
-
-    def __enter__(self) -> None:
-        shield = self._shield
-        shield._shut = False
-        if shield._pending:
-            try:
-                shield._call_pending()
-            except BaseException:
-                shield._shut = True
-                raise
-
-    def __exit__(self, *_: object) -> None:
-        self._shield._shut = True
 
 
 # -- waiting threads --------------------------------------------------------------------------------------------------
@@ -476,37 +455,34 @@ class Waiters:
     Everything except `Waiter.sleep` needs the channel's lock. Any thread may call a waiter's `done`.
     """
 
-    __slots__ = ("_waiting",)
+    __slots__ = ("queue",)
 
     def __init__(self) -> None:
-        self._waiting: deque[Waiter] = deque()
-
-    def __bool__(self) -> bool:
-        return bool(self._waiting)
+        self.queue: deque[Waiter] = deque()
 
     def join(self, thread: int, done: Callable[[], bool]) -> Waiter:
         waiter = Waiter(thread, done)
-        self._waiting.append(waiter)
+        self.queue.append(waiter)
         return waiter
 
     def leave(self, waiter: Waiter) -> None:
         """Remove a waiter, unless it was released already."""
-        if waiter in self._waiting:
-            self._waiting.remove(waiter)
+        if waiter in self.queue:
+            self.queue.remove(waiter)
 
     def release_done(self) -> None:
         waiting: deque[Waiter] = deque()
-        for waiter in self._waiting:
+        for waiter in self.queue:
             if waiter.done():
                 waiter.wake()
             else:
                 waiting.append(waiter)
-        self._waiting = waiting
+        self.queue = waiting
 
     def promote_next(self) -> Waiter | None:
         """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
-        while self._waiting:
-            waiter = self._waiting.popleft()
+        while self.queue:
+            waiter = self.queue.popleft()
             waiter.promoted = not waiter.done()
             waiter.wake()
             if waiter.promoted:
@@ -514,9 +490,9 @@ class Waiters:
         return None
 
     def release_all(self) -> None:
-        for waiter in self._waiting:
+        for waiter in self.queue:
             waiter.wake()
-        self._waiting.clear()
+        self.queue.clear()
 
 
 # -- the channel ------------------------------------------------------------------------------------------------------
@@ -631,7 +607,8 @@ class Channel:
             return False
         if self._background is None:
             self._start()
-        if len(parts) == 1:
+        shield = Shield._outermost
+        if len(parts) == 1 or (shield is not None and shield._shut):  # other threads need no shield of their own
             sent = self._sockets.send(key, parts)
         else:
             with Shield():  # a half-sent message would corrupt every later one: Ctrl-C waits until the last part is out
@@ -653,73 +630,76 @@ class Channel:
         if done():
             return True
         give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
-        me = threading.get_ident()
         self._check()
-        if self._driver == me:  # called by a function given to `after`, on the thread that drives
-            with Shield() as shield:
-                return self._drive(done, give_up, shield)
         with Shield() as shield:
-            try:
-                with self.lock:
-                    if done():
-                        return True
-                    self._check()
-                    waiter = None
-                    if self._driver:
-                        waiter = self._waiters.join(me, done)
-                    else:
-                        self._driver = me
-                        self._outer.modify(self._inner_fd, 0)
-                if waiter is not None:
-                    with shield.open():
-                        self._sleep(waiter, give_up)
-                    if not waiter.promoted:
-                        self._check()
-                        return done()
-                return self._drive(done, give_up, shield)
-            finally:
-                if self._driver == me:
-                    with self.lock:
-                        self._pass_on()
+            return self.wait_shielded(done, give_up, shield)
 
-    def _sleep(self, waiter: Waiter, give_up: Nanoseconds) -> None:
+    def wait_shielded(self, done: Callable[[], bool], give_up: Nanoseconds, shield: Shield) -> bool:
+        """Like `wait`, for a caller that has entered a shield, until a monotonic time. It needs no `kick` before."""
+        me = threading.get_ident()
+        if self._driver == me:  # called by a function given to `after`, on the thread that drives
+            return done() or self._drive(done, give_up, shield)
+        try:
+            with self.lock:
+                if done():
+                    self.kick()
+                    return True
+                self._check()
+                waiter = None
+                if self._driver:
+                    waiter = self._waiters.join(me, done)
+                    self.kick()
+                else:
+                    self._driver = me
+                    self._outer.modify(self._inner_fd, 0)
+            if waiter is not None:
+                self._sleep(waiter, give_up, shield)
+                if not waiter.promoted:
+                    self._check()
+                    return done()
+            return self._drive(done, give_up, shield)
+        finally:
+            if self._driver == me:
+                with self.lock:
+                    self._pass_on()
+
+    def _sleep(self, waiter: Waiter, give_up: Nanoseconds, shield: Shield) -> None:
         """Sleep until done, out of time, or promoted."""
         try:
-            waiter.sleep(give_up)
+            shield.interruptible(waiter.sleep, give_up)
         finally:
             with self.lock:
                 self._waiters.leave(waiter)
 
     def _drive(self, done: Callable[[], bool], give_up: Nanoseconds, shield: Shield) -> bool:
         ready: list[tuple[int, int]] = []
-        lock, poll, now_ns = self.lock, self._inner.poll, time.monotonic_ns
         while True:
-            with lock:
+            with self.lock:
                 if ready or self._sockets.unread or self._until == 0:
                     self._turn(ready)
                     if done():
                         return True
-                self._check()
-                until = 0 if self._sockets.unread or self._after else min(self._next_deadline(), give_up)
-                self._until = until
+                if self.closed or self._forks != liveness.forks:
+                    self._check()
+                until = 0 if self._sockets.unread or self._after else self._next_deadline()
+                self._until = until = until if until < give_up else give_up
             if self._after:
                 self._run_after(shield)
-            now = now_ns()
+            now = time.monotonic_ns()
             if now >= give_up:
                 return False
-            ready = []
-            if until > now:
-                with shield.open():
-                    if self._quick is not None and self._quick():
-                        ready = self._spin.poll(self._inner, min(until - now, _SLEEP_NS_MAX), now)
-                    else:
-                        ready = poll(_SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9)
+            if until <= now:
+                ready = []
+            elif self._quick is not None and self._quick():
+                ready = shield.interruptible(self._spin.poll, self._inner, min(until - now, _SLEEP_NS_MAX), now)
+            else:
+                ready = shield.interruptible(self._inner.poll, _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9)
             if not ready:
                 self._until = 0  # a deadline, or more to do
 
     def _pass_on(self) -> None:
         """Hand the driving over to the next waiter, or else to the background thread. Needs the lock."""
-        successor = self._waiters.promote_next()
+        successor = self._waiters.promote_next() if self._waiters.queue else None
         self._driver = successor.thread if successor is not None else 0
         if successor is not None or self.closed:
             self._release()
@@ -750,21 +730,22 @@ class Channel:
             now = time.monotonic_ns()
             if self._next_deadline() <= now:
                 self._on_deadline(now)
-            if self._waiters:
+            if self._waiters.queue:
                 self._waiters.release_done()
         finally:
             self._turning = outer_turn
 
     def _receive(self, key: int) -> None:
         sockets = self._sockets
-        socket, batch = sockets.get(key), sockets.receive(key)
+        batch = sockets.receive(key)
         if batch:
-            now = time.monotonic_ns()
-            for message in batch:
+            socket, now = sockets.get(key), time.monotonic_ns()
+            self._on_message(key, batch[0], now)
+            for message in batch[1:]:
                 if sockets.get(key) is not socket:
                     return  # a callback closed it
                 self._on_message(key, message, now)
-        if sockets.is_freed(key) and self._on_writable is not None:
+        if sockets.blocked and sockets.is_freed(key) and self._on_writable is not None:
             self._on_writable(key)
 
     def after(self, function: Callable[..., object], *args: Any) -> None:
@@ -786,8 +767,7 @@ class Channel:
                 if shield is None:
                     function(*args)
                 else:
-                    with shield.open():
-                        function(*args)
+                    shield.interruptible(function, *args)
             except Exception:
                 pass
 

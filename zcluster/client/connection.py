@@ -17,8 +17,10 @@ from collections.abc import Callable, Sequence
 from logging import INFO, WARNING
 from typing import Any, Final, Protocol
 
+import msgspec
+
 from zcluster.base import wire
-from zcluster.base.types import Nanoseconds, ReplicaId
+from zcluster.base.types import SECOND, Nanoseconds, ReplicaId
 from zcluster.client.channel import Channel, Shield
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup
@@ -29,7 +31,7 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
 from zcluster.transport.sockets import Part, Security
 
-GRACE_S: Final = 5.0
+GRACE_NS: Final = 5 * SECOND
 """A caller waits this long past its timeout for the session to report the outcome."""
 _monotonic_ns = time.monotonic_ns
 
@@ -85,11 +87,11 @@ class Connection(ABC):
         self._carry_out(now)
 
     def _carry_out(self, now: Nanoseconds) -> None:
-        session, send = self.session, self._sockets.send
+        session = self.session
         while session.sends:
             sends, session.sends = session.sends, []
             for replica, head, body in sends:
-                if not send(replica, (head, body)):
+                if not self._sockets.send(replica, (head, body)):
                     session.unsent(replica, head, now)
         if session.results:
             self._deliver_results()
@@ -158,14 +160,11 @@ class Connection(ABC):
         self._flush(now)
 
 
-class Slot:
+class Slot(msgspec.Struct, eq=False):
     """Holds one caller's result."""
 
-    __slots__ = ("done", "value")
-
-    def __init__(self) -> None:
-        self.done = False
-        self.value: Any = None
+    done: bool = False
+    value: Any = None
 
     def is_done(self) -> bool:
         return self.done
@@ -194,16 +193,15 @@ class ThreadConnection(Connection):
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
-        return self._call(lambda slot, until: self.session.write(op, slot, until, size_bytes), timeout)
+        return self._call(timeout, self.session.write, op, size_bytes)
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
-        code, bound_ms = consistency_code(consistency)
-        return self._call(lambda slot, until: self.session.read(op, slot, until, code, bound_ms), timeout)
+        return self._call(timeout, self.session.read, op, *consistency_code(consistency))
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
         if only_reads(ops):
-            return self._call(lambda slot, until: self.session.read_all(ops, slot, until), timeout)
-        return self._call(lambda slot, until: self.session.write_all(ops, slot, until, size_bytes), timeout)
+            return self._call(timeout, self.session.read_all, ops)
+        return self._call(timeout, self.session.write_all, ops, size_bytes)
 
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         """See Backend.ask."""
@@ -230,23 +228,19 @@ class ThreadConnection(Connection):
                 self._flush(now)
             self.channel.kick()
 
-    def _call(self, queue: Callable[[Slot, Nanoseconds], None], timeout: float) -> Any:
-        """Put an operation into the session with `queue`, and wait for its result."""
-        span_ns, slot = timeout_ns(timeout), Slot()
-        with Shield():  # an operation is queued as a whole or not at all
-            with self.channel.lock:
+    def _call(self, timeout: float, queue: Callable[..., None], request: Op | Ops, *details: int) -> Any:
+        """Put a request into the session with `queue`, one of the session's methods, and wait for its result."""
+        span_ns, slot, channel = timeout_ns(timeout), Slot(), self.channel
+        with Shield() as shield:  # a request is queued as a whole or not at all
+            with channel.lock:
                 now = _monotonic_ns()
-                queue(slot, now + span_ns)
+                queue(request, slot, now + span_ns, *details)
                 self._flush(now)
-            self.channel.kick()
-        return self._wait(slot, timeout)
-
-    def _wait(self, slot: Slot, timeout: float) -> Any:
-        try:
-            self.channel.wait(slot.is_done, min(timeout, 1e8) + GRACE_S)
-        except Closed:
-            if not slot.done:
-                raise
+            try:
+                channel.wait_shielded(slot.is_done, now + span_ns + GRACE_NS, shield)
+            except Closed:
+                if not slot.done:
+                    raise
         if not slot.done:
             raise Unknown("the client's own threads did not get to run in time: the outcome is not known")
         if isinstance(slot.value, Exception):

@@ -58,7 +58,7 @@ class LoopConnection(Connection):
     def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
         self._queued += 1
         if not self._flush_due:
@@ -78,7 +78,7 @@ class LoopConnection(Connection):
         code, bound_ms = consistency_code(consistency)
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
         self._queued += 1
         if not self._flush_due:
@@ -154,7 +154,7 @@ class LoopConnection(Connection):
             now = _monotonic_ns()
             for message in messages:
                 self._received(key, message, now)
-            freed = sockets.is_freed(key)
+            freed = key in sockets.blocked and sockets.is_freed(key)
             if freed:
                 session.log_messages.append(LogMessage(INFO, "%s is connected", ReplicaId(key)))
                 session.connected(key, now)

@@ -32,6 +32,7 @@ Ops = list[Op]
 OP_BYTES: Final = 16
 """The approximate size of an encoded operation without its key and values."""
 TIMEOUT_S_MAX: Final = 1e9
+_NUMBERS: Final = (int, float)
 
 QUEUE_OPS_MAX: Final = 500_000
 QUEUE_BYTES_MAX: Final = 512 << 20
@@ -107,9 +108,9 @@ def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
 
 def timeout_ns(timeout: float) -> Nanoseconds:
     """Check a timeout in seconds, and convert it to nanoseconds. Raises: InvalidInput."""
-    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout > 0:
+    if type(timeout) is bool or not isinstance(timeout, _NUMBERS) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
-    return math.ceil(min(timeout, TIMEOUT_S_MAX) * 1e9)
+    return math.ceil((timeout if timeout < TIMEOUT_S_MAX else TIMEOUT_S_MAX) * 1e9)
 
 
 # -- operations -------------------------------------------------------------------------------------------------------
@@ -237,7 +238,7 @@ class InFlightRequest:
 
     # -- backoff ------------------------------------- ----------------------------------------------------------------
     def sent(self, now: Nanoseconds) -> None:
-        self.retry_at = now + backoff(SILENCE_NS, self._tries, SILENCE_NS_MAX)
+        self.retry_at = now + (backoff(SILENCE_NS, self._tries, SILENCE_NS_MAX) if self._tries else SILENCE_NS)
         self._tries += 1
         if self._tries >= PINNED_TRIES:
             self.pinned = NO_REPLICA
@@ -508,13 +509,15 @@ class RequestQueues:
 
     def next_deadline(self) -> Nanoseconds:
         """Return the time of the next timeout or resend, or NEVER."""
-        first = self.writes.first_deadline
-        for queue in self.reads.values():
-            first = min(first, queue.first_deadline)
-        for request in self.in_flight():
-            first = min(first, request.retry_at)
-            if request.batch is not None and request.batch.first_deadline < first:
-                first = request.batch.first_deadline
+        first = NEVER if self.registration is None else self.registration.retry_at
+        for queue in (self.writes, *self.reads.values()):
+            if queue.first_deadline < first:
+                first = queue.first_deadline
+            for request in queue.in_flight:
+                if request.retry_at < first:
+                    first = request.retry_at
+                if request.batch is not None and request.batch.first_deadline < first:
+                    first = request.batch.first_deadline
         return first
 
     def remove(self, request: InFlightRequest) -> None:
@@ -523,7 +526,8 @@ class RequestQueues:
             self.registration = None
         else:
             request.queue.in_flight.remove(request)
-            self.tidy(request.queue)
+            if request.queue is not self.writes:
+                self.tidy(request.queue)
 
     def tidy(self, queue: RequestQueue) -> None:
         """Drop the idle queue of a bound, since callers can use any number of different bounds."""

@@ -103,7 +103,7 @@ LARGE_ANSWER: Final = (
 
 _SIZED: Final = (str, bytes)
 _encode = wire.encode
-_pack_head = wire.pack_head
+_pack_head = wire.HEAD.pack
 
 
 def _hello(cluster_id: str) -> bytes:
@@ -435,8 +435,8 @@ class ClientSession:
             if queue.count:
                 self._send_reads(group, queue, now)
         first = self._queues.next_deadline()
-        if self._writes.may_start and self._ids.session:
-            first = min(first, self._hold_until or NEVER)
+        if self._hold_until and self._writes.may_start and self._ids.session:
+            first = min(first, self._hold_until)
         if self.nodes.leader == NO_REPLICA and self._need_leader():
             first = min(first, self.nodes.ask_at)
         standing = self.standing.next_at

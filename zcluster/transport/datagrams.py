@@ -39,12 +39,15 @@ UNREAD_BYTES: Final = 2 << 20
 ones. The system may grant less (net.core.wmem_max); a sender with a full buffer falls back to its connection."""
 KEEP_ORDER: Final[Nanoseconds] = 20 * MS
 """After a message had to take the connection, later ones take it too for this long, so that they do not overtake it."""
+PROMPT: Final[Nanoseconds] = 5 * MS
+"""An answer that is read this soon after its request has not waited for a stalled client."""
 DIRECT: Final = ".direct"
 """The suffix that turns the endpoint of a ZeroMQ socket into that of its datagram socket."""
 OFFER: Final = (1 << 64) - 1
 """The request number of an offer."""
 ACCEPTED: Final = wire.pack_head(wire.RESULT, OFFER)
 _NAME: Final = re.compile(rb"[0-9a-f]{16}")
+_NUMBER: Final = slice(1, wire.HEAD_BYTES)
 _SCHEME: Final = "ipc://"
 
 
@@ -125,6 +128,7 @@ class DatagramLink(DatagramReceiver):
 
     Attributes:
         accepted: the server has got the `offer`, and answered here.
+        fd: the descriptor, until `close`.
     Raises: OSError. The server takes no datagrams, or there is no descriptor.
     """
 
@@ -134,7 +138,10 @@ class DatagramLink(DatagramReceiver):
         self._name = os.urandom(8).hex()
         self.accepted = False
         self._keep_until: Nanoseconds = 0
+        self._latest_number = b""  # the request number of the last datagram, as in its head
+        self._prompt_until: Nanoseconds = 0
         super().__init__(_client_path(path, self._name))
+        self.fd = self.fileno()
         try:
             self._socket.connect(path)
         except OSError:
@@ -152,7 +159,8 @@ class DatagramLink(DatagramReceiver):
             if now < self._keep_until:
                 return False
             try:
-                self._socket.send(b"".join(parts))
+                self._socket.send(message := b"".join(parts))
+                self._latest_number, self._prompt_until = message[_NUMBER], now + PROMPT
                 return True
             except BlockingIOError:
                 pass
@@ -166,10 +174,15 @@ class DatagramLink(DatagramReceiver):
         """Return at most `limit` waiting messages as [head, body].
 
         An empty head means that the server has forgotten this client.
+
+        A prompt answer to the latest request ends the list, which saves a lone caller a receive that would fail. If the
+        client was stalled, all messages are read, so that no request times out while its answer is waiting here.
         """
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:
             messages.append([message[: wire.HEAD_BYTES], message[wire.HEAD_BYTES :]])
+            if message[_NUMBER] == self._latest_number and time.monotonic_ns() < self._prompt_until:
+                break
         return messages
 
 

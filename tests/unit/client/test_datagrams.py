@@ -168,3 +168,22 @@ def test_sockets_close_after_an_interrupt_during_the_offer(world: World, monkeyp
         world.client._offer_datagrams(KEY)
     world.client.remove(KEY)
     assert world.client.get(KEY) is None
+
+
+@pytest.mark.parametrize(("prompt", "first_turn"), [(1 << 60, 1), (0, 2)])
+def test_only_a_prompt_answer_to_the_latest_request_leaves_messages_for_the_next_turn(
+    world: World, monkeypatch: pytest.MonkeyPatch, prompt: int, first_turn: int
+) -> None:
+    monkeypatch.setattr("zcluster.transport.datagrams.PROMPT", prompt)
+    answers = [[wire.pack_head(wire.RESULT, number), b"answer"] for number in (11, 10)]
+    for number in (10, 11):
+        client, *_ = world.ask((wire.pack_head(wire.READ, number), b"question"))
+    for answer in answers:
+        world.node.send(client, *answer)
+    heard: list[list[bytes]] = []
+    while not heard:
+        heard = world.hear()
+    assert heard == answers[:first_turn]
+    while len(heard) < len(answers):
+        heard += world.hear()
+    assert heard == answers

@@ -170,8 +170,7 @@ def test_a_signal_waits_while_the_client_has_a_request_half_queued(open_, alarm,
         with Shield() as shield:
             alarm()
             steps.append("queued")
-            with shield.open():
-                steps.append("waited")
+            shield.interruptible(steps.append, "waited")
 
     monkeypatch.setattr(mine._caller.storage, "append", append)
     with pytest.raises(TimeoutError):
