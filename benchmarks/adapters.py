@@ -1,108 +1,99 @@
-"""What the same calls cost through zcluster and through a system's own client, taking turns on the same system.
+"""The same calls through zcluster and through a system's own client, in turns on one instance of the system.
 
-python benchmarks/adapters.py [--rounds 5] [--quick] [--json FILE] [dask ray etcd]
-
-It needs Dask, Ray and etcd: `bin/test --adapters` installs them, for `.venv.adapters/bin/python`.
+The tasks add one, and are submitted one by one and then gathered. The puts have 16 bytes and follow one another.
 """
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
-
-from common import alternate, facts, median, options, say_header, say_table, spread, verdict, write
+from statistics import median
+from typing import NamedTuple
 
 import zcluster
+from benchmarks import loads
+from benchmarks.peers import dask, etcd, ray
+from benchmarks.scorecard import Experiment, Figures, Target, measure_one
 
-FAIRNESS = (
-    "tasks: submitted one by one, then all results are taken; the function adds one",
-    "puts: one after the other, a value of 16 bytes; etcd's own client is its gRPC interface, called directly",
-)
-TARGET = 1.1
+CALLS = 500
+TURNS = 5
+OWN_CLIENT, ADAPTER = "own client, ms", "through zcluster, ms"
+
+
+class Clients(NamedTuple):
+    """Each makes all the calls."""
+
+    own: Callable[[], object]
+    adapter: Callable[[], object]
 
 
 def add_one(number: int) -> int:
     return number + 1
 
 
-def timed(work: Callable[[], object]) -> float:
-    """Milliseconds."""
-    began = time.perf_counter()
-    work()
-    return (time.perf_counter() - began) * 1000
+def on_dask(stack: ExitStack, numbers: range) -> Clients:
+    theirs = stack.enter_context(dask.client())
+    ours = stack.enter_context(zcluster.connect(theirs.scheduler.address.replace("tcp", "dask")))
+    return Clients(
+        lambda: theirs.gather([theirs.submit(add_one, number, pure=False) for number in numbers]),
+        lambda: ours.gather([ours.submit(add_one, number) for number in numbers]),
+    )
 
 
-def dask(stack: ExitStack, count: int) -> dict[str, Callable[[], float]]:
-    from distributed import Client, LocalCluster
-
-    cluster = stack.enter_context(LocalCluster(threads_per_worker=1, dashboard_address=None))
-    theirs = stack.enter_context(Client(cluster, set_as_default=False))
-    ours = stack.enter_context(zcluster.connect(cluster.scheduler_address.replace("tcp", "dask")))
-    return {
-        "own": lambda: timed(lambda: theirs.gather([theirs.submit(add_one, n, pure=False) for n in range(count)])),
-        "zcluster": lambda: timed(lambda: ours.gather([ours.submit(add_one, n) for n in range(count)])),
-    }
+def on_ray(stack: ExitStack, numbers: range) -> Clients:
+    theirs = stack.enter_context(ray.running())
+    ours, remote = stack.enter_context(zcluster.connect("ray://")), theirs.remote(add_one)
+    return Clients(
+        lambda: theirs.get([remote.remote(number) for number in numbers]),
+        lambda: ours.gather([ours.submit(add_one, number) for number in numbers]),
+    )
 
 
-def ray(stack: ExitStack, count: int) -> dict[str, Callable[[], float]]:
-    import ray
-
-    ours = stack.enter_context(zcluster.connect("ray://"))
-    remote = ray.remote(add_one)
-    return {
-        "own": lambda: timed(lambda: ray.get([remote.remote(n) for n in range(count)])),
-        "zcluster": lambda: timed(lambda: ours.gather([ours.submit(add_one, n) for n in range(count)])),
-    }
-
-
-def etcd(stack: ExitStack, count: int) -> dict[str, Callable[[], float]]:
+def on_etcd(stack: ExitStack, numbers: range) -> Clients:
     import grpc
-    from peers.etcd import EtcdCluster
 
     from zcluster.adapters.etcd.messages import PUT, PutRequest
 
-    nodes = stack.enter_context(EtcdCluster(load=False))
-    where = [url.removeprefix("http://") for url in nodes.endpoints.split(",")]
-    channel = stack.enter_context(grpc.insecure_channel(where[0]))
-    put = channel.unary_unary(PUT.path, PUT.serialize, PUT.parse)
-    ours = stack.enter_context(zcluster.connect("etcd://" + ",".join(where)))
-    value = bytes(16)
-    return {
-        "own": lambda: timed(
-            lambda: [put(PutRequest(key=b"key/%d" % n, value=value), timeout=10) for n in range(count)]
-        ),
-        "zcluster": lambda: timed(lambda: [ours.kv.put(f"key/{n}", value) for n in range(count)]),
-    }
+    where = [url.removeprefix("http://") for url in stack.enter_context(etcd.EtcdCluster()).endpoints.split(",")]
+    put = stack.enter_context(grpc.insecure_channel(where[0])).unary_unary(PUT.path, PUT.serialize, PUT.parse)
+    ours, value = stack.enter_context(zcluster.connect("etcd://" + ",".join(where))), bytes(16)
+    return Clients(
+        lambda: [put(PutRequest(key=b"key/%d" % number, value=value), timeout=10) for number in numbers],
+        lambda: [ours.kv.put(f"key/{number}", value) for number in numbers],
+    )
 
 
-SYSTEMS = {"dask": dask, "ray": ray, "etcd": etcd}
+SYSTEMS = {
+    "zcluster-dask": (f"{CALLS} tasks on Dask", on_dask),
+    "zcluster-ray": (f"{CALLS} tasks on Ray", on_ray),
+    "zcluster-etcd": (f"{CALLS} puts to etcd, whose own client is bare gRPC", on_etcd),
+}
 
 
-def main() -> None:
-    parser = options(__doc__ or "", rounds=5)
-    parser.add_argument("systems", nargs="*", default=list(SYSTEMS), help="of these")
-    arguments = parser.parse_args()
-    count, rounds = (100, 1) if arguments.quick else (1_000, arguments.rounds)
-    known = facts(calls=count)
-    say_header("The same calls through zcluster and through a system's own client", known, FAIRNESS)
-    rows, measured = [["system", "own client, ms", "zcluster, ms", "ratio", ""]], {}
-    for name in arguments.systems:
-        with ExitStack() as stack:
-            contestants = SYSTEMS[name](stack, count)
-            for contestant in contestants.values():  # warm
-                contestant()
-            found = alternate(rounds, contestants)
-        ratio = median(found["zcluster"]) / median(found["own"])
-        rows.append(
-            [name, spread(found["own"], 0), spread(found["zcluster"], 0), f"{ratio:.2f}", verdict(ratio, TARGET, True)]
-        )
-        measured[name] = found | {"ratio": ratio}
-    say_table(rows)
-    write(arguments.json, "adapters", known, measured)
+def calls(system: str, scale: float) -> Figures:
+    """Return figures whose titles are "ROW: COLUMN": the medians of all turns but the first."""
+    row, connect = SYSTEMS[system]
+    times: dict[str, list[float]] = {OWN_CLIENT: [], ADAPTER: []}
+    with ExitStack() as stack:
+        turns = list(zip(times, connect(stack, range(int(CALLS * scale))), strict=True))
+        for _ in range(1 + TURNS):
+            for column, work in turns:
+                times[column].append(loads.seconds_of(work) * 1000)
+            turns.reverse()
+    return {f"{row}: {column}": median(each[1:]) for column, each in times.items()}
 
+
+EXPERIMENTS = {
+    "calls": Experiment(
+        calls,
+        tuple(SYSTEMS),
+        rounds=1,
+        targets=[
+            Target(row, (f"{row}: {ADAPTER}", system), (f"{row}: {OWN_CLIENT}", system), 1.1)
+            for system, (row, _) in SYSTEMS.items()
+        ],
+    )
+}
 
 if __name__ == "__main__":
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    main()
+    measure_one(EXPERIMENTS)

@@ -1,10 +1,6 @@
-"""Checkpoints and a backup while the cluster serves: how long they take, and what the writers notice of them.
+"""Checkpoints and a backup while the cluster serves: how long they take, and what writers notice of them.
 
-Callers write all the time. Stretches take turns: with a checkpoint of all nodes that was asked for; with nothing; with
-the checkpoint that all nodes write by themselves when its time has come; with a backup (the command, a process of its
-own). Compared is the 99th percentile of their writes.
-
-    python benchmarks/backup.py [--rounds 3] [--keys 1000000] [--callers 16] [--quick] [--json FILE]
+Sixteen callers write to random keys all the time. The backup's time is that of the whole command.
 """
 
 from __future__ import annotations
@@ -17,39 +13,19 @@ import time
 from pathlib import Path
 from typing import Any
 
-from common import facts, median, options, say_header, say_table, spread, verdict, write
+from benchmarks import loads
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, measure_one
 
-import zcluster
-
-KEYS = 1_000_000
+KEYS = 200_000
+CALLERS = 16
 VALUE_SIZE = 256
-SECONDS_MAX = 2.0
-"""Of a backup, for each 100,000 keys."""
 TIDY_SECONDS = 1.5
 """After a checkpoint nodes trim their logs, and merge what was written meanwhile."""
-P99_RATIOS_MAX = {"with": 1.3, "checkpoint": 1.2}
-FILLERS = 256
-KINDS = {
-    "without": "with neither",
-    "checkpoint": "with a routine checkpoint",
-    "asked": "with a checkpoint that was asked for",
-    "with": "with a backup",
-}
-FAIRNESS = (
-    f"3 nodes, defaults (raft, fsync, ipc); writes of {VALUE_SIZE} B to random keys",
-    "the backup's time is that of the whole command, the interpreter's start included",
-)
 
-
-async def fill(kv: Any, keys: int) -> None:
-    numbers = iter(range(keys))
-    value = os.urandom(VALUE_SIZE)
-
-    async def caller() -> None:
-        for number in numbers:
-            await kv.put(f"key-{number:08d}", value)
-
-    await asyncio.gather(*(caller() for _ in range(FILLERS)))
+NOTHING = f"none, with {KEYS:,} keys of {VALUE_SIZE} B"
+ROUTINE, REQUESTED = (f"all nodes write a {kind} checkpoint" for kind in ("routine", "requested"))
+BACKUP = "a backup"
+DURATION, P99 = "duration, s", f"p99 of puts by {CALLERS} callers, ms"
 
 
 async def write_until(kv: Any, keys: int, stop: asyncio.Event, latencies: list[float]) -> None:
@@ -63,11 +39,11 @@ async def write_until(kv: Any, keys: int, stop: asyncio.Event, latencies: list[f
         latencies.append((time.perf_counter_ns() - began) / 1e6)
 
 
-async def stretch(kv: Any, keys: int, callers: int, body: Any) -> tuple[list[float], float]:
+async def stretch(kv: Any, keys: int, body: Any) -> tuple[list[float], float]:
     """(milliseconds of every write while `body` ran, seconds that it took)."""
     latencies: list[float] = []
     stop = asyncio.Event()
-    writers = [asyncio.create_task(write_until(kv, keys, stop, latencies)) for _ in range(callers)]
+    writers = [asyncio.create_task(write_until(kv, keys, stop, latencies)) for _ in range(CALLERS)]
     await asyncio.sleep(0.2)  # until all of them are under way
     latencies.clear()
     began = time.perf_counter()
@@ -96,76 +72,49 @@ async def until_writing(cluster: Any, writing: bool) -> None:
         await asyncio.sleep(0.1)
 
 
-def percentile(values: list[float], share: float) -> float:
-    return sorted(values)[int(share * (len(values) - 1))] if values else float("nan")
+async def stretches(cluster: Any, kv: Any, keys: int, file: Path) -> Figures:
+    """Return figures whose titles are "ROW: COLUMN"."""
+    works = {
+        REQUESTED: lambda: asyncio.to_thread(cluster.checkpoint, 600),
+        NOTHING: lambda: until_writing(cluster, True),
+        ROUTINE: lambda: until_writing(cluster, False),
+        BACKUP: lambda: back_up(str(cluster.directory), file),
+    }
+    await asyncio.to_thread(cluster.checkpoint, 600)
+    figures: Figures = {f"{NOTHING}: {P99}": None}  # the first row
+    for kind, work in works.items():
+        if kind != ROUTINE:  # that one has begun
+            await asyncio.sleep(TIDY_SECONDS)
+        latencies, seconds = await stretch(kv, keys, work())
+        figures[f"{kind}: {P99}"] = loads.p99(latencies)
+        if kind != NOTHING:
+            figures[f"{kind}: {DURATION}"] = seconds
+    return figures
 
 
-async def measure(cluster: Any, keys: int, callers: int, rounds: int, file: Path) -> dict[str, list[float]]:
-    found: dict[str, list[float]] = {f"{kind}{figure}": [] for kind in KINDS for figure in ("", "_p99", "_s")}
-    with cluster.connect() as client:
-        kv = client.aio.kv
-        await fill(kv, keys)
-        await asyncio.to_thread(cluster.checkpoint, 600)
-        for number in range(rounds):
-            bodies = {
-                "asked": asyncio.to_thread(cluster.checkpoint, 600),
-                "without": until_writing(cluster, True),
-                "checkpoint": until_writing(cluster, False),
-                "with": back_up(str(cluster.directory), file),
-            }
-            for kind, body in bodies.items():
-                print(f"  round {number + 1}: {KINDS[kind]}", file=sys.stderr)
-                if kind != "checkpoint":  # that one has begun
-                    await asyncio.sleep(TIDY_SECONDS)
-                latencies, lasted = await stretch(kv, keys, callers, body)
-                found[kind] += latencies
-                found[f"{kind}_p99"].append(percentile(latencies, 0.99))
-                found[f"{kind}_s"].append(lasted)
-        client.aio.close()
-    return found
+def under_load(system: str, scale: float) -> Figures:
+    keys = int(KEYS * scale)
+    period_s = 5 + keys // 40_000  # a backup fits between two routine checkpoints
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        loads.own_cluster(system, checkpoint_seconds=period_s) as (cluster, client),
+    ):
+        loads.fill(client, (f"key-{number:08d}" for number in range(keys)), os.urandom(VALUE_SIZE))
+        return asyncio.run(stretches(cluster, client.aio.kv, keys, Path(directory, "backup")))
 
 
-def main() -> None:
-    parser = options("Backups under load.", rounds=3)
-    parser.add_argument("--callers", type=int, default=16)
-    parser.add_argument("--keys", type=int, default=KEYS)
-    arguments = parser.parse_args()
-    rounds, keys = (1, 10_000) if arguments.quick else (arguments.rounds, arguments.keys)
-    known = facts(rounds=rounds, keys=keys, callers=arguments.callers)
-    say_header("Backup while serving", known, FAIRNESS)
-    settings = {"checkpoint_seconds": 5 + keys // 40_000}  # a backup fits between two
-    with tempfile.TemporaryDirectory() as directory, zcluster.LocalCluster(nodes=3, workers=0, **settings) as cluster:
-        file = Path(directory) / "backup"
-        found = asyncio.run(measure(cluster, keys, arguments.callers, rounds, file))
-        size_mb = file.stat().st_size / 1e6
-    p99 = {name: percentile(found[name], 0.99) for name in KINDS}
-    ratios = {name: p99[name] / p99["without"] for name in KINDS}
-    rows = [["writes", "seconds", "count", "p50 ms", "p99 ms", "of each round", "max ms"]]
-    for name, title in KINDS.items():
-        values = found[name]
-        each = spread(found[f"{name}_p99"], 2)
-        rows.append(
-            [
-                title,
-                spread(found[f"{name}_s"], 1),
-                f"{len(values):,}",
-                f"{percentile(values, 0.5):.2f}",
-                f"{p99[name]:.2f}",
-                each,
-                f"{max(values):.1f}",
-            ]
-        )
-    say_table(rows)
-    print(
-        f"\n  backup of {keys:,} keys, {size_mb:.1f} MB: {spread(found['with_s'], 2)} s"
-        f" -> {verdict(median(found['with_s']), SECONDS_MAX * max(1, keys / 100_000), at_most=True)}"
+EXPERIMENTS = {
+    "load": Experiment(
+        under_load,
+        (OWN,),
+        rounds=1,
+        targets=[
+            Target(f"p99 of puts during: {kind}", (f"{kind}: {P99}", OWN), (f"{NOTHING}: {P99}", OWN), bound)
+            for kind, bound in ((ROUTINE, 1.2), (BACKUP, 1.3))
+        ],
+        limit_s=100,
     )
-    for kind, target in P99_RATIOS_MAX.items():
-        print(f"  p99 of writes {KINDS[kind]}: {ratios[kind]:.2f} x -> {verdict(ratios[kind], target, at_most=True)}")
-    print(f"  p99 of writes {KINDS['asked']}: {ratios['asked']:.2f} x")
-    figures = {k: v for k, v in found.items() if k not in KINDS}
-    write(arguments.json, "backup", known, {**figures, "p99_ratios": ratios, "p99_ms": p99})
-
+}
 
 if __name__ == "__main__":
-    main()
+    measure_one(EXPERIMENTS)

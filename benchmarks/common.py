@@ -1,4 +1,4 @@
-"""What the scenarios share: options, the facts of the machine, alternating rounds, medians, tables, results on disk."""
+"""The facts of the machine and printing, for `bin/benchmarks` and the scripts that have no table on the page."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ import json
 import os
 import platform
 import statistics
-import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +17,10 @@ import psutil
 
 from zcluster.bench.workload import conditions
 
-RESULTS = Path(__file__).resolve().parent / "results"
-
 
 def options(description: str, rounds: int) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=rounds, help="rounds of each contestant, alternating")
+    parser.add_argument("--rounds", type=int, default=rounds, help="how often to measure")
     parser.add_argument("--quick", action="store_true", help="one short round: does it work, not how fast is it")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write everything measured to FILE")
     return parser
@@ -60,22 +57,6 @@ def say_header(title: str, known: dict[str, Any], fairness: Sequence[str]) -> No
     say(*(f"  - {line}" for line in fairness), "")
 
 
-def alternate(rounds: int, contestants: dict[str, Callable[[], Any]]) -> dict[str, list[Any]]:
-    """Run each contestant `rounds` times, taking turns; who goes first changes every round."""
-    outcomes: dict[str, list[Any]] = {name: [] for name in contestants}
-    for number in range(rounds):
-        order = list(contestants)
-        if number % 2:
-            order.reverse()
-        for name in order:
-            if sys.stderr.isatty():
-                print(f"\r\033[K  round {number + 1}/{rounds}: {name}", end="", file=sys.stderr, flush=True)
-            outcomes[name].append(contestants[name]())
-    if sys.stderr.isatty():
-        print("\r\033[K", end="", file=sys.stderr, flush=True)
-    return outcomes
-
-
 def median(values: Sequence[float]) -> float:
     return statistics.median(values) if values else float("nan")
 
@@ -104,15 +85,3 @@ def write(path: Path | None, scenario: str, known: dict[str, Any], measured: dic
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps({"scenario": scenario, "facts": known, "measured": measured}, indent=1) + "\n")
         say(f"  written to {path}")
-
-
-def processor_seconds(pids: Sequence[int]) -> float:
-    """User and system time of these processes so far; a process that is gone counts nothing."""
-    total = 0.0
-    for pid in pids:
-        try:
-            times = psutil.Process(pid).cpu_times()
-        except psutil.NoSuchProcess:
-            continue
-        total += times.user + times.system
-    return total

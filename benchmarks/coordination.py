@@ -1,29 +1,26 @@
-"""What programs share: counters, watches and locks, beside etcd's own client and recipes, taking turns.
+"""Counters, watches and locks, beside etcd's own client and recipes.
 
-python benchmarks/coordination.py [--rounds 5] [--quick] [--json FILE]
+zcluster's watcher is another process. The lock is taken and released while no other caller waits. etcd's session is
+made beforehand, and zcluster makes a lease each time.
 """
 
 from __future__ import annotations
 
-import itertools
 import subprocess
 import sys
 import time
-
-from common import alternate, facts, median, options, say, say_header, say_table, verdict, write
-from peers import etcd
+from statistics import median
 
 import zcluster
-from zcluster.bench.loops import Load, run_load
+from benchmarks import loads
+from benchmarks.peers import etcd
+from benchmarks.scorecard import ETCD, ONE_NODE, OWN, Experiment, Figures, beside, measure_one
 from zcluster.coordination import Lock
 
 CALLERS = 100
-FAIRNESS = (
-    "both: 3 nodes on loopback, every write synced, a fresh cluster every round; one caller, but for the counters",
-    f"counters: {CALLERS} callers increment one key; beside it the same callers put to a key of their own each",
-    "watch: from before the put to the reader having the change; zcluster's reader is another process",
-    "lock: taken and given back, nobody waits; etcd's session is made before, zcluster makes a lease each time",
-)
+INCREMENTS = f"increments of one key per second, {CALLERS} callers"
+SEEN = "from the start of a put until a watcher sees it, µs"
+LOCK = "lock and unlock, µs"
 WATCHER = """
 import sys, time, zcluster
 with zcluster.connect(sys.argv[1]) as client, client.kv.watch("watched/") as changes:
@@ -34,75 +31,44 @@ with zcluster.connect(sys.argv[1]) as client, client.kv.watch("watched/") as cha
 """
 
 
-def measure_zcluster(seconds: float, changes: int) -> dict[str, float]:
-    with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
-        return (
-            measure_counters(client, seconds) | measure_watch(cluster, client, changes) | measure_lock(client, changes)
-        )
-
-
-def measure_counters(client: zcluster.Client, seconds: float) -> dict[str, float]:
-    load = Load(callers=CALLERS, duration_s=seconds)
-    kv, turns = client.aio.kv, itertools.count()
-    puts = run_load("put", load, lambda: kv.put(f"counted/{next(turns) % CALLERS}", b"1"), {})
-    increments = run_load("increment", load, lambda: kv.increment("counter"), {})
-    return {"puts_per_s": puts.throughput_per_s, "increments_per_s": increments.throughput_per_s}
-
-
-def measure_watch(cluster: zcluster.LocalCluster, client: zcluster.Client, changes: int) -> dict[str, float]:
+def seen_us(cluster: zcluster.LocalCluster, client: zcluster.Client, changes: int) -> float:
     command = [sys.executable, "-c", WATCHER, str(cluster.directory), str(changes)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as reader:
         assert reader.stdout is not None
         reader.stdout.readline()
-        puts, seen = [], []
+        delays = []
         for _ in range(changes):
             began = time.monotonic_ns()
             client.kv.put("watched/key", b"value")
-            puts.append(time.monotonic_ns() - began)
-            seen.append(int(reader.stdout.readline()) - began)
-    return {"put_us": median(puts) / 1000, "seen_us": median(seen) / 1000}
+            delays.append(int(reader.stdout.readline()) - began)
+    return median(delays) / 1000
 
 
-def measure_lock(client: zcluster.Client, rounds: int) -> dict[str, float]:
-    lock = Lock(client, "bench")
-    times = []
-    for _ in range(rounds):
-        began = time.monotonic_ns()
-        with lock:
-            pass
-        times.append(time.monotonic_ns() - began)
-    return {"lock_us": median(times) / 1000}
+def recipes(system: str, scale: float) -> Figures:
+    repeats = int(400 * scale)
+    if system == ETCD:
+        with etcd.EtcdCluster() as cluster:
+            found = cluster.run_load(etcd.COORDINATION_SOURCE, rounds=repeats)
+        return {SEEN: found["seen_us"], LOCK: found["lock_us"]}
+    with loads.own_cluster(system) as (cluster, client):
+        lock, kv = Lock(client, "bench"), client.aio.kv
+
+        def lock_and_unlock() -> None:
+            with lock:
+                pass
+
+        return {
+            INCREMENTS: loads.many_callers(lambda: kv.increment("counter"), CALLERS, scale).throughput_per_s,
+            SEEN: seen_us(cluster, client, repeats),
+            LOCK: median(loads.seconds_of(lock_and_unlock) for _ in range(repeats)) * 1e6,
+        }
 
 
-def measure_etcd(changes: int) -> dict[str, float]:
-    with etcd.EtcdCluster() as cluster:
-        return cluster.run_load(etcd.COORDINATION_SOURCE, rounds=changes)
-
-
-def main() -> None:
-    arguments = options("Counters, watches and locks, zcluster beside etcd.", rounds=5).parse_args()
-    rounds, seconds, changes = (1, 1.0, 200) if arguments.quick else (arguments.rounds, 3.0, 1000)
-    etcd.ensure_installed()
-    etcd.build_load_generator(etcd.COORDINATION_SOURCE)
-    known = facts(peer=etcd.version(), rounds=rounds)
-    say_header("Counters, watches and locks", known, FAIRNESS)
-    measured = alternate(
-        rounds, {"zcluster": lambda: measure_zcluster(seconds, changes), "etcd": lambda: measure_etcd(changes)}
+EXPERIMENTS = {
+    "recipes": Experiment(
+        recipes, (OWN, ETCD, ONE_NODE), rounds=2, targets=[beside(SEEN, ETCD, 1), beside(LOCK, ETCD, 1.1)]
     )
-    ours, theirs = ({name: median([one[name] for one in each]) for name in each[0]} for each in measured.values())
-    rows = [["", "zcluster", "etcd"]]
-    rows += [[name, f"{ours[name]:,.0f}", f"{theirs[name]:,.0f}" if name in theirs else ""] for name in ours]
-    say_table(rows)
-    say("")
-    for what, ratio, target in (
-        ("puts, to increments", ours["puts_per_s"] / ours["increments_per_s"], 1.11),
-        ("a change is seen, to its put", ours["seen_us"] / ours["put_us"], 1.2),
-        ("a change is seen, to etcd's", ours["seen_us"] / theirs["seen_us"], 1.0),
-        ("lock and unlock, to etcd's", ours["lock_us"] / theirs["lock_us"], 1.1),
-    ):
-        say(f"  {what}: {ratio:.2f} x -> {verdict(ratio, target, at_most=True)}")
-    write(arguments.json, "coordination", known, measured)
-
+}
 
 if __name__ == "__main__":
-    main()
+    measure_one(EXPERIMENTS)

@@ -11,13 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-import job_probe
-
 import zcluster
+from benchmarks import job_probe
+from benchmarks.loads import WORKERS, Commands
 from zcluster.system.process import find_processes
 
 BATCH = 500
-HERE = Path(__file__).resolve().parent
 RUNNER = f"import sys, zcluster; zcluster.connect(sys.argv[1]).jobs.run({__name__!r}).wait()"
 PURGE = "import sys, zcluster; j = zcluster.connect(sys.argv[1]).jobs; print(flush=True); print(j.purge('cancelled'))"
 
@@ -33,27 +32,20 @@ async def waiting(path: str) -> None:
 
 
 class OwnQueue:
-    """A cluster of three nodes, and a job runner that the supervisor keeps if `deployed`."""
+    """A cluster with two free workers, and a job runner that the supervisor keeps if `deployed`."""
 
-    def __init__(self, home: Path, deployed: bool) -> None:
-        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ZCLUSTER_")}
-        self._environment["ZCLUSTER_HOME"] = str(home)
+    def __init__(self, directory: Path, nodes: int, deployed: bool) -> None:
         self._deployed = deployed
         self._runner: subprocess.Popen[bytes] | None = None
-        self.command("up")
-        self._directory = next(home.rglob("cluster.json")).parent
+        self.command = Commands(directory)
+        self.command("up", "--nodes", str(nodes), "--workers", str(WORKERS if nodes == 1 else 1))
+        self._directory = self.command.cluster_directory
         self.client = zcluster.connect(self._directory)
         self._occupation = None
-        if not deployed:  # each node has a worker, so a task occupies the third
-            starts = job_probe.Starts(home)
+        if nodes > WORKERS and not deployed:  # each node has a worker, so a task occupies the third
+            starts = job_probe.Starts(directory / "home")
             self._occupation = self.client.submit(job_probe.probe, starts.path, True)
             starts.require(1)
-
-    def command(self, *words: str) -> None:
-        command = [sys.executable, "-m", "zcluster", "--quiet", *words]
-        subprocess.run(
-            command, cwd=HERE, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
-        )
 
     def enqueue(self, path: str, hold: bool = False) -> None:
         self.client.jobs.enqueue(probe, path, hold)
@@ -67,7 +59,7 @@ class OwnQueue:
         if self._deployed:
             self.command("jobs", "deploy", __name__)
         else:
-            self._runner = subprocess.Popen([sys.executable, "-c", RUNNER, self._directory], cwd=HERE)
+            self._runner = subprocess.Popen([sys.executable, "-c", RUNNER, self._directory])
 
     def drain_waiting(self, path: str, count: int) -> None:
         """Enqueue jobs that overlap, and give them two processes."""
@@ -112,8 +104,8 @@ class OwnQueue:
 
 
 @contextmanager
-def running(directory: Path, *, deployed: bool) -> Iterator[OwnQueue]:
-    queue = OwnQueue(directory / "home", deployed)
+def running(directory: Path, nodes: int, *, deployed: bool) -> Iterator[OwnQueue]:
+    queue = OwnQueue(directory, nodes, deployed)
     try:
         yield queue
     finally:

@@ -1,314 +1,257 @@
-r"""Write the latest results into docs/performance.md, its chart and the README's headline figures.
+"""Write the results into docs/performance.md, its chart and the README's headlines.
 
-    for scenario in kv_throughput coordination shapes engines costs tasks big_data pipelines map_reduce jobs \
-            streams backup failover recovery startup; do
-        python benchmarks/$scenario.py --json benchmarks/results/$scenario.json
-    done
-    python benchmarks/report.py
-
-The pages keep their text. Only the part between `<!-- SCENARIO -->` and `<!-- end -->` is regenerated, from
-results/SCENARIO.json.
+The pages keep their text. Only the part between `<!-- NAME -->` and `<!-- end -->` is generated, from results.json.
+After changing a table's layout, write them again with `python -m benchmarks.report`.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import re
-import statistics
-from collections.abc import Callable, Iterator
-from html import escape
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
-from zcluster.bench.sweep import Scale, ticks
+import msgspec
 
-HERE = Path(__file__).resolve().parent
-PAGE = HERE.parent / "docs" / "performance.md"
-README = HERE.parent / "README.md"
-PICTURE = PAGE.with_suffix(".svg")
-BLOCK = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-POOL = "ProcessPoolExecutor"
-
-Rows = Iterator[list[str]]
-
-
-def load(scenario: str) -> dict[str, Any]:
-    results: dict[str, Any] = json.loads((HERE / "results" / f"{scenario}.json").read_text())
-    return results
-
-
-def middle(rounds: list[Any], *names: str) -> float:
-    """Return the median over the rounds of the value at the key path `names`."""
-    values = []
-    for one in rounds:
-        for name in names:
-            one = one[name]
-        values.append(one)
-    return statistics.median(values)
-
-
-# -- tables: a header, then rows ---------------------------------------------------------------------------------------
-def kv_throughput(measured: dict[str, Any]) -> Rows:
-    yield ["", "callers", "zcluster", "etcd", "Redis", "zcluster p50", "etcd p50", "Redis p50"]
-    for case, outcomes in measured.items():
-        operation, callers = case.split()
-        rounds = [outcomes.get(name) for name in ("zcluster", "etcd", "Redis")]
-        rates = [f"{middle(each, 'throughput_per_s'):,.0f}" if each else "" for each in rounds]
-        waits = [f"{middle(each, 'latency_us', 'p50') / 1000:,.2f} ms" if each else "" for each in rounds]
-        yield [f"{operation}s per second", callers, *rates, *waits]
-
-
-def coordination(measured: dict[str, Any]) -> Rows:
-    names = {
-        "puts_per_s": "puts per second, 100 callers",
-        "increments_per_s": "increments of one key per second, 100 callers",
-        "put_us": "one put, µs",
-        "seen_us": "from the start of a put until a watcher sees it, µs",
-        "lock_us": "lock and unlock, µs",
-    }
-    yield ["", "zcluster", "etcd"]
-    for name, title in names.items():
-        yield [title, *(f"{middle(each, name):,.0f}" if name in each[0] else "" for each in measured.values())]
-
-
-def shapes(measured: dict[str, Any]) -> Rows:
-    first, disk = middle(measured["3 nodes"]), middle(measured["disk"])
-    yield ["", "puts per second", ""]
-    for name, rounds in measured.items():
-        rate = middle(rounds)
-        if name.endswith("nodes"):
-            yield [name, f"{rate:,.0f}", f"{rate / first:.0%} of 3 nodes"]
-        elif name != "disk":
-            share = rate * int(name.removesuffix(" B").replace(",", "")) / disk
-            yield [f"values of {name}", f"{rate:,.0f}", f"{share:.0%} of the disk's rate for three copies"]
-
-
-def engines(measured: dict[str, Any]) -> Rows:
-    yield ["callers", "Raft", "Paxos", "ratio", "Raft p50 / p99", "Paxos p50 / p99"]
-    for case, outcome in measured.items():
-        both = [outcome["engines"][name] for name in ("raft", "paxos")]
-        if "failover" in both[0]:
-            outages = [f"{each['failover']['recovery_ms']:.1f} ms" for each in both]
-            yield ["outage after the leader is killed", *outages, f"{outcome['ratio']['recovery_ms']:.2f}", "", ""]
-            continue
-        rates = [f"{each['throughput_per_s']:,.0f} ops/s" for each in both]
-        waits = ["{:.2f} / {:.2f} ms".format(*(each["latency_us"][p] / 1000 for p in ("p50", "p99"))) for each in both]
-        yield [case, *rates, f"{outcome['ratio']['throughput_per_s']:.2f}", *waits]
-
-
-def costs(measured: dict[str, Any]) -> Rows:
-    yield ["operation", "process", "CPU time, µs", "of which in the kernel", "sleeps", "system calls"]
-    for case, rounds in measured.items():
-        operation, callers = case.split()
-        if callers != "1":
-            continue
-        total = 0.0
-        for process in rounds[0]["processes"]:
-            user, system, sleeps = (middle(rounds, "processes", process, name) for name in ("user", "system", "sleeps"))
-            total += user + system
-            calls = sum(rounds[0]["calls"].get(process, {}).values())
-            yield [
-                f"one {operation}",
-                "runner" if process == "its task's" else process,
-                f"{user + system:,.0f}",
-                f"{system:,.0f}",
-                f"{sleeps:.1f}",
-                f"{calls:.0f}",
-            ]
-        yield ["", f"**total**, at a latency of {middle(rounds, 'p50_us'):,.0f} µs", f"**{total:,.0f}**", "", "", ""]
-
-
-def tasks(measured: dict[str, Any]) -> Rows:
-    names = {
-        "submit_per_s": "tasks per second, submitted and gathered",
-        "trip_p50_us": "round trip of one task, p50, µs",
-        "auto_map_per_s": "items per second with `map`; the pool uses its best `chunksize`",
-        "look_up_map_per_s": "the same, reading a global of 200,000 entries",
-        "dask_ms": "2,000 small `dask.delayed` calls with `scheduler=pool`, ms",
-        "joblib_block_ms": "a repeated joblib `Parallel` block, compared with loky, ms",
-    }
-    yield ["", "zcluster", f"`{POOL}`"]
-    for name, title in names.items():
-        yield [title, *(f"{middle(each, name):,.0f}" for each in measured.values())]
-
-
-def big_data(measured: dict[str, Any]) -> Rows:
-    yield ["array", "zcluster", f"`{POOL}`"]
-    for case in measured["zcluster"][0]:
-        title = case.replace("there and back", "as argument and result").replace("there", "as argument")
-        yield [title, *(f"{middle(each, case):,.0f} ms" for each in measured.values())]
-
-
-def by_system(measured: dict[str, Any], columns: dict[str, str]) -> Rows:
-    """Make the table of a scenario that `scorecard` ran. `columns` has the title of each system to show."""
-    yield ["", *columns.values()]
-    for title, rounds in measured.items():
-        yield [title, *(figure(rounds[system]) if system in rounds else "" for system in columns)]
-
-
-def figure(rounds: list[float | None]) -> str:
-    value = statistics.median(math.inf if each is None else each for each in rounds)
-    if value == math.inf:
-        return "not within 10 s"
-    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
-
-
-def pipelines(measured: dict[str, Any]) -> Rows:
-    return by_system(measured, {name: name for name in ("zcluster", "Dask", "Ray")})
-
-
-def services(measured: dict[str, Any]) -> Rows:
-    return by_system(measured, {"zcluster": "zcluster", "actor": "a plain actor", "Serve": "Ray Serve"})
-
-
-def map_reduce(measured: dict[str, Any]) -> Rows:
-    return by_system(measured, {"zcluster": "zcluster", "Dask": "Dask, tuned", "Dask-defaults": "Dask, defaults"})
-
-
-def jobs(measured: dict[str, Any]) -> Rows:
-    titles = {"zcluster-200k": "with 200,000 waiting", "huey": "huey on SQLite", "Celery": "Celery on Redis"}
-    if any("arq" in rounds for rounds in measured.values()):
-        titles["arq"] = "arq on Redis"
-    return by_system(measured, {"zcluster": "zcluster", **titles})
-
-
-def streams(measured: dict[str, Any]) -> Rows:
-    shown = {title: rounds for title, rounds in measured.items() if not re.match("(puts|gets) per|twice", title)}
-    return by_system(shown, {name: name for name in ("zcluster", "Redis", "JetStream")})
-
-
-def backup(measured: dict[str, Any]) -> Rows:
-    yield ["background work, with a million keys of 256 B", "duration", "write p99, 16 callers", "ratio"]
-    titles = {
-        "without": "none",
-        "checkpoint": "all nodes write a routine checkpoint",
-        "asked": "all nodes write a requested checkpoint",
-        "with": "a backup",
-    }
-    for kind, title in titles.items():
-        lasts = "" if kind == "without" else f"{middle(measured[f'{kind}_s']):.0f} s"
-        yield [title, lasts, f"{measured['p99_ms'][kind]:.1f} ms", f"{measured['p99_ratios'][kind]:.2f} ×"]
-
-
-def failover(measured: dict[str, Any]) -> Rows:
-    titles = {"kill": "the leader is killed", "pause": "the leader hangs"}
-    yield ["time without service when", "zcluster", "etcd"]
-    for fault, outcomes in measured.items():
-        yield [titles.get(fault, fault), *(f"{middle(each, 'outage_ms'):,.0f} ms" for each in outcomes.values())]
-
-
-def recovery(measured: dict[str, Any]) -> Rows:
-    yield ["a million keys of 100 B", ""]
-    yield ["memory of a replica", f"{middle(measured['memory_mb']):,.0f} MB"]
-    yield ["from restart to the first write, after all nodes were killed", f"{middle(measured['serving_s']):.1f} s"]
-
-
-def startup(measured: dict[str, Any]) -> Rows:
-    names = {
-        "up_s": ("from the start command until the cluster serves", "{:.2f} s"),
-        "idle_percent": ("CPU use of an idle cluster", "{:.1f} %"),
-        "replica_rss_mb": ("memory of an empty replica", "{:.0f} MB"),
-    }
-    yield ["", "zcluster", "etcd"]
-    for name, (title, form) in names.items():
-        yield [title, *(form.format(statistics.median(each[name])) for each in measured.values())]
-
-
-def conditions(facts: dict[str, Any], scenario: str) -> str:
-    peers = facts.get("peers") or facts.get("peer") or ""
-    known = [
-        f"`benchmarks/{scenario}.py`",
-        f"{facts['cores']} cores, {facts['cpu']}",
-        f"Python {facts['python']}",
-        peers,
-    ]
-    return f"*{', '.join(filter(None, [*known, facts['date']]))}*"
-
-
-SCENARIOS = (
-    *(kv_throughput, coordination, shapes, engines, costs),
-    *(tasks, big_data, pipelines, services, map_reduce, jobs, streams),
-    *(backup, failover, recovery, startup),
+from benchmarks import adapters, chart, failover, jobs, map_reduce, store, streams, tasks
+from benchmarks.isolation import ROOT, uninterrupted
+from benchmarks.loads import FIVE_NODES, SEVEN_NODES
+from benchmarks.scorecard import (
+    ETCD,
+    ONE_NODE,
+    OWN,
+    PAXOS,
+    REDIS,
+    Measured,
+    Results,
+    Run,
+    Target,
+    all_experiments,
+    cell,
+    middle,
+    score,
 )
-TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {table.__name__: table for table in SCENARIOS}
+
+RESULTS = ROOT / "benchmarks" / "results.json"
+PAGE = ROOT / "docs" / "performance.md"
+PICTURE = PAGE.with_suffix(".svg")
+README = ROOT / "README.md"
+BLOCK = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+Rows = list[list[str]]
 
 
-def headlines() -> str:
-    """Return the README's paragraph of figures."""
-    store = load("kv_throughput")
-    puts = middle(store["measured"]["put 256"]["zcluster"], "throughput_per_s")
-    outage_ms = middle(load("failover")["measured"]["kill"]["zcluster"], "outage_ms")
-    round_trip_us = middle(load("tasks")["measured"]["zcluster"], "trip_p50_us")
-    return (
-        f"\n**Performance** on {store['facts']['cores']} cores, with every write synced to disk: "
-        f"{round(puts, -3):,.0f} writes per second from 256 callers,\n"
-        f"{outage_ms:.0f} ms without service when the leader is killed, "
-        f"and {round_trip_us:.0f} µs for the round trip of a task.\n"
-        "[Performance](docs/performance.md) compares these figures with etcd, Redis and `ProcessPoolExecutor`.\n\n"
-    )
+class Table(NamedTuple):
+    """`sources` names scenarios or experiments, and `columns` has the heading of each system.
+
+    The rows are `titles`, or else all figures. With `pivot`, the titles are "ROW: COLUMN", and `pivot` heads the rows.
+    """
+
+    sources: Sequence[str]
+    columns: Mapping[str, str]
+    titles: Sequence[str] = ()
+    pivot: str = ""
 
 
-def block(scenario: str) -> str:
-    if scenario == "headlines":
-        return headlines()
-    results = load(scenario)
-    header, *rows = TABLES[scenario](results["measured"])
-    lines = [header, ["---", *["---:"] * (len(header) - 1)], *rows]
-    table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-    return f"\n{table}\n\n{conditions(results['facts'], scenario)}\n\n"
+NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
+OURS = {OWN: "zcluster"}
+MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
+PEERS = {ETCD: "etcd", REDIS: "Redis", tasks.POOL: f"`{tasks.POOL}`", map_reduce.DASK: "Dask"}
+TABLES = {
+    "store": Table(
+        ["store"],
+        NODES | {ETCD: "etcd", REDIS: "Redis"},
+        [
+            *(store.PUT_TIME[1], *store.PUTS.values(), store.PUT_TIME[256]),
+            *(store.GET_TIME[1], *store.GETS.values(), store.GET_TIME[256]),
+            *(store.MEDIUM_PUTS, store.LARGE_PUTS, store.LARGE_MEMORY),
+        ],
+    ),
+    "coordination": Table(["coordination"], NODES | {ETCD: "etcd"}),
+    "nodes": Table(
+        ["store.many"],
+        {ONE_NODE: "1 node", OWN: "3 nodes", FIVE_NODES: "5 nodes", SEVEN_NODES: "7 nodes"},
+        [store.PUTS[256]],
+    ),
+    "engines": Table(
+        ["store.one", "store.many", "failover"],
+        {OWN: "Raft", PAXOS: "Multi-Paxos"},
+        [store.PUT_TIME[1], store.PUTS[256], store.PUT_TIME[256], failover.OUTAGE],
+    ),
+    "tasks": Table(["tasks"], OURS | {tasks.POOL: PEERS[tasks.POOL]}),
+    "pipelines": Table(["pipelines"], OURS | {"Dask": "Dask"}),
+    "map_reduce": Table(["map_reduce"], MAP_REDUCE | {map_reduce.DASK: "Dask's bags"}),
+    "services": Table(["services"], OURS | {"Ray": "Ray and Ray Serve"}),
+    "jobs": Table(
+        ["jobs"],
+        NODES | {jobs.HUEY: "huey", jobs.CELERY: "Celery", jobs.ARQ: "arq", REDIS: "Redis"},
+    ),
+    "streams": Table(["streams"], NODES | {REDIS: "Redis", streams.JETSTREAM: "JetStream"}),
+    "adapters": Table(["adapters"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),
+    "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
+    "backup": Table(["backup"], OURS, pivot="background work"),
+    "costs": Table(["costs"], NODES, pivot="operation and process"),
+}
 
 
-def page(text: str) -> str:
-    return BLOCK.sub(lambda match: match[1] + block(match[2]) + match[3], text)
+# -- files ------------------------------------------------------------------------------------------------------------
+def load(path: Path = RESULTS) -> Results:
+    return msgspec.json.decode(path.read_bytes(), type=Results)
 
 
-# -- curves -----------------------------------------------------------------------------------------------------------
-WIDTH, HEIGHT, LEFT, TOP, BOTTOM, EACH = 760, 330, 60, 40, 280, 280
-COLOURS = {"zcluster": "#0969da", "etcd": "#bc4c00", "Redis": "#8250df"}
-STYLE = """text { font: 12px sans-serif; fill: #57606a } polyline { fill: none; stroke-width: 2 }
-line { stroke: #d0d7de } @media (prefers-color-scheme: dark) { text { fill: #9198a1 } line { stroke: #30363d } }"""
+def encode(results: Results) -> str:
+    """Return JSON with one line for each experiment."""
+    lines = (f'"{name}":{msgspec.json.encode(outcome).decode()}' for name, outcome in results.items())
+    return "{\n" + ",\n".join(lines) + "\n}\n"
 
 
-def picture(measured: dict[str, Any]) -> str:
-    """Draw throughput by number of callers, with puts on the left and gets on the right."""
-    rates = [middle(rounds, "throughput_per_s") for outcomes in measured.values() for rounds in outcomes.values()]
-    callers = sorted({int(case.split()[1]) for case in measured})
-    marks = ticks(min(rates), max(rates))
-    up = Scale(marks[0], marks[-1], BOTTOM, TOP)
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}"><style>{STYLE}</style>']
-    for number, operation in enumerate(("put", "get")):
-        left = LEFT + number * (EACH + 90)
-        across = Scale(callers[0], callers[-1], left, left + EACH)
-        parts.append(text(left, TOP - 16, f"{operation}s per second, by callers"))
-        for mark in marks:
-            parts.append(f'<line x1="{left}" x2="{left + EACH}" y1="{up(mark):.1f}" y2="{up(mark):.1f}"/>')
-            parts.append(text(left - 6, up(mark) + 4, f"{mark:,.0f}", anchor="end"))
-        parts += [text(across(count), BOTTOM + 18, f"{count:,}", anchor="middle") for count in callers]
-        for name, colour in COLOURS.items():
-            points = [
-                (across(count), up(middle(measured[f"{operation} {count}"][name], "throughput_per_s")))
-                for count in callers
-                if name in measured.get(f"{operation} {count}", {})
-            ]
-            if points:
-                line = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
-                parts.append(f'<polyline points="{line}" stroke="{colour}"/>')
-                x, y = points[0 if name == "Redis" else -1]  # where there is room
-                parts.append(text(x, y - 7, name, colour=colour, anchor="end"))
-    return "\n".join([*parts, "</svg>"]) + "\n"
+def write_files(texts: Mapping[Path, str]) -> None:
+    """Replace all of these files or, if one cannot be written, none."""
+    drafts = {path: path.with_name(f".{path.name}.new") for path in texts}
+    with uninterrupted():
+        try:
+            for path, draft in drafts.items():
+                draft.write_text(texts[path], encoding="utf-8")
+            for path, draft in drafts.items():
+                draft.replace(path)
+        finally:
+            for draft in drafts.values():
+                draft.unlink(missing_ok=True)
 
 
-def text(x: float, y: float, words: str, *, colour: str = "", anchor: str = "start") -> str:
-    style = f' style="fill: {colour}"' if colour else ""
-    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}"{style}>{escape(words)}</text>'
+def publish(results: Results) -> None:
+    """Raises: ValueError, for the results of a quick run."""
+    if any(outcome.run.quick for outcome in results.values()):
+        raise ValueError("the figures of a quick run mean nothing, and do not go on the page")
+    pages = {path: page(path.read_text(encoding="utf-8"), results) for path in (PAGE, README)}
+    write_files({RESULTS: encode(results), PICTURE: picture(results), **pages})
 
 
-def main() -> None:
-    for path in (PAGE, README):
-        path.write_text(page(path.read_text()))
-    PICTURE.write_text(picture(load("kv_throughput")["measured"]))
+# -- which run the figures are from -----------------------------------------------------------------------------------
+def usual_run(results: Results) -> Run:
+    """Return the run that has the most experiments."""
+    return Counter(outcome.run for outcome in results.values()).most_common(1)[0][0]
+
+
+def describe(run: Run) -> str:
+    commit = f"commit `{run.commit}`{'' if run.source else ' with uncommitted changes'}"
+    return f"{run.started}, {commit}, {run.machine}, Python {run.python}"
+
+
+def conditions(results: Results) -> str:
+    if not results:
+        return "No run has been published yet."
+    run = usual_run(results)
+    return f"**The run:** {describe(run)}.\n\n**The peers:** {run.peers}."
+
+
+def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> list[str]:
+    """Say what is missing from these experiments, and which of them are from another run."""
+    found = []
+    for name in names:
+        if name not in results:
+            found.append(f"Experiment {name} was not measured.")
+            continue
+        run, usual = results[name].run, usual_run(results)
+        if run != usual:
+            peers = "" if run.peers == usual.peers else f", {run.peers}"
+            found.append(f"Experiment {name} is from another run: {describe(run)}{peers}.")
+        found += [f"Experiment {name} failed for {system}." for system in results[name].failures if system in systems]
+    return found
+
+
+# -- blocks -----------------------------------------------------------------------------------------------------------
+def named_by(sources: Sequence[str]) -> list[str]:
+    experiments = all_experiments()
+    return [name for source in sources for name in experiments if source in (name, name.partition(".")[0])]
+
+
+def merged(names: Iterable[str], results: Results) -> Measured:
+    return {title: row for name in names if name in results for title, row in results[name].measured.items()}
+
+
+def markdown(rows: Rows, notes: Sequence[str]) -> str:
+    header, *body = rows
+    lines = [f"| {' | '.join(cells)} |" for cells in (header, ["---", *["---:"] * (len(header) - 1)], *body)]
+    return "\n".join([*(lines if body else []), *([""] if body else []), f"*{' '.join(notes)}*"])
+
+
+def pivoted(table: Table, measured: Measured) -> Rows:
+    cells: dict[str, dict[str, str]] = {}
+    for title, by_system in measured.items():
+        row, _, column = title.rpartition(": ")
+        for system in by_system:
+            cells.setdefault(row, {})[column] = cell(middle(measured, title, system))
+    columns = list(dict.fromkeys(column for row in cells.values() for column in row))
+    return [[table.pivot, *columns], *([row, *(each.get(name, "") for name in columns)] for row, each in cells.items())]
+
+
+def figures(table: Table, results: Results) -> str:
+    names = named_by(table.sources)
+    measured = merged(names, results)
+    titles = [title for title in table.titles or measured if table.columns.keys() & measured.get(title, {})]
+    if table.pivot:
+        rows = pivoted(table, measured)
+    else:
+        rows = [["", *table.columns.values()]]
+        rows += [[title, *(cell(middle(measured, title, system)) for system in table.columns)] for title in titles]
+    counts = [len(measured[title][system]) for title in titles for system in table.columns.keys() & measured[title]]
+    fewest, most = min(counts, default=0), max(counts, default=0)
+    rounds = f"{fewest} to {most} rounds" if fewest < most else f"{most} round{'s' * (most != 1)}"
+    command = f"`bin/benchmarks --only {' '.join(table.sources)}`, {rounds}."
+    return markdown(rows, [command, *remarks(names, table.columns, results)])
+
+
+def target_row(name: str, target: Target, results: Results) -> list[str]:
+    system = target.figure[1]
+    variant = (MAP_REDUCE if name.startswith("map_reduce") else {} if name.startswith("tasks") else NODES).get(system)
+    what = f"{target.name} ({variant})" if variant else target.name
+    bound = f"{'≤' if target.at_most else '≥'} {target.bound:g}{' ×' * bool(target.reference)}"
+    found = score(target, merged([name], results))
+    if found is None:
+        return [what, "", "", "", bound, "not measured"]
+    peer = ratio = ""
+    if target.reference:
+        peer, ratio = f"{PEERS.get(target.reference[1], 'puts')}: {cell(found.reference)}", f"{found.reached:.2f} ×"
+    return [what, cell(found.figure), peer, ratio, bound, "met" if found.met else "**missed**"]
+
+
+def targets(results: Results) -> str:
+    main = {name: each for name, each in all_experiments().items() if each.is_main}
+    rows = [target_row(name, target, results) for name, each in main.items() for target in each.targets if target.main]
+    header = ["", "zcluster", "compared with", "ratio", "target", ""]
+    rounds = f"`bin/benchmarks --only targets`, at least {min(each.rounds for each in main.values())} rounds."
+    return markdown([header, *rows], [rounds, *remarks(list(main), (), results)])
+
+
+def headlines(results: Results) -> str:
+    """Return the README's paragraph. It takes figures from the page's usual run only."""
+    link = "[Performance](docs/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
+    measured = merged([name for name in results if results[name].run == usual_run(results)], results)
+    forms = {
+        store.PUTS[256]: lambda rate: f"{float(f'{rate:.2g}'):,.0f} writes per second from 256 callers on three nodes",
+        failover.OUTAGE: "{:,.0f} ms without service when the leader is killed".format,
+        tasks.ROUND_TRIP: "{:,.0f} µs for the round trip of a task".format,
+    }
+    parts = [form(value) for title, form in forms.items() if (value := middle(measured, title, OWN))]
+    if not parts:
+        return link
+    cores = usual_run(results).machine.partition(" of ")[0]
+    return f"**Performance** on {cores}, with every write synced to disk: " + ",\n".join(parts) + f".\n{link}"
+
+
+def block(name: str, results: Results) -> str:
+    others = {"run": conditions, "targets": targets, "headlines": headlines}
+    return others[name](results) if name in others else figures(TABLES[name], results)
+
+
+def page(text: str, results: Results) -> str:
+    return BLOCK.sub(lambda match: f"{match[1]}\n{block(match[2], results)}\n\n{match[3]}", text)
+
+
+def picture(results: Results) -> str:
+    return chart.picture(merged(named_by(["store"]), results))
 
 
 if __name__ == "__main__":
-    main()
+    publish(load())

@@ -1,94 +1,177 @@
-"""Scenarios that consist of several experiments: choosing and running them, and comparing their figures to targets."""
+"""What a scenario is made of, and what a run stores: experiments, their targets, and their figures."""
 
 from __future__ import annotations
 
-import argparse
+import importlib
+import json
 import math
-import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+import statistics
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from common import alternate, median, options, say, say_table, verdict
+import msgspec
+
+SCENARIOS = (
+    *("store", "streams", "jobs", "tasks", "map_reduce", "startup", "failover"),
+    *("coordination", "costs", "recovery", "backup", "pipelines", "services", "adapters"),
+)
+"""The modules that have `EXPERIMENTS`."""
+OWN, ONE_NODE, PAXOS = "zcluster", "zcluster-1", "zcluster-paxos"
+"""The name of every variant of zcluster begins with `OWN`. The others are peers."""
+ETCD, REDIS = "etcd", "Redis"
+QUICK_SCALE = 0.1
+SLOWER = 1.1
+"""A figure has become slower if it is worse by this factor, and every round is worse than all of the baseline's."""
 
 Figures = dict[str, float | None]
-"""The figures of one round of one system, by title. None means that the awaited event did not happen in time."""
+"""The figures of one round of one system, by title. None means that the awaited event did not happen in time.
+
+More is better if the title contains "per second", and worse otherwise.
+"""
 Measured = dict[str, dict[str, list[float | None]]]
 """The values of all rounds, by title and then by system."""
 
 
-class Experiment(NamedTuple):
-    """`measure` takes the name of one of `systems`. With `once`, it runs in the first round only."""
-
-    measure: Callable[[str], Figures]
-    systems: Sequence[str]
-    once: bool = False
-
-
 class Target(NamedTuple):
-    """A bound on a figure, or on its ratio to `reference`. Both are given as (title, system)."""
+    """A bound on a figure, or on its ratio to `reference`. Both are (title, system), and from the same experiment.
+
+    A `main` target is in the table of docs/performance.md. The others are only printed.
+    """
 
     name: str
     figure: tuple[str, str]
     reference: tuple[str, str] | None
     bound: float
-    at_most: bool = False
+    main: bool = False
+
+    @property
+    def at_most(self) -> bool:
+        return not more_is_better(self.figure[0])
 
 
-def parser_for(
-    description: str, experiments: Sequence[str], systems: Sequence[str], timed: bool = True
-) -> argparse.ArgumentParser:
-    """Return the options of a scenario. If it is `timed`, each measurement runs for a time that the user can set."""
-    parser = options(description, rounds=3)
-    parser.add_argument("--only", nargs="+", choices=experiments, default=experiments, help="the experiments to run")
-    parser.add_argument("--systems", nargs="+", choices=systems, default=systems, help="the systems to measure")
-    if timed:
-        parser.add_argument("--seconds", type=float, default=2.0, help="the duration of one measurement")
-    return parser
+def beside(title: str, peer: str, bound: float, system: str = OWN, main: bool = False) -> Target:
+    """Return a bound on the ratio of one figure between two systems."""
+    return Target(title, (title, system), (title, peer), bound, main)
 
 
-def run(experiments: Mapping[str, Experiment], names: Sequence[str], systems: Sequence[str], rounds: int) -> Measured:
+def limits(bounds: Mapping[str, float], main: bool = False) -> list[Target]:
+    """Return bounds on zcluster's own figures, which are given by title."""
+    return [Target(title, (title, OWN), None, bound, main) for title, bound in bounds.items()]
+
+
+class Experiment(NamedTuple):
+    """`measure` takes one of `systems`, and the factor for its sizes and durations. It runs in a process of its own.
+
+    The systems in `once` take part in the first round only. `limit_s` is the time limit of one call of `measure`.
+    """
+
+    measure: Callable[[str, float], Figures]
+    systems: Sequence[str]
+    rounds: int = 3
+    once: Sequence[str] = ()
+    targets: Sequence[Target] = ()
+    limit_s: float = 60.0
+
+    @property
+    def is_main(self) -> bool:
+        return any(target.main for target in self.targets)
+
+
+class Run(msgspec.Struct, frozen=True):
+    """The conditions of one run. `source` is git's hash of the directory zcluster/, or empty if that was modified."""
+
+    started: str
+    commit: str
+    source: str
+    machine: str
+    python: str
+    peers: str
+    quick: bool = False
+
+
+class Outcome(msgspec.Struct):
+    """What one experiment found. `failures` has the reason for each system that has no figures."""
+
+    run: Run
     measured: Measured = {}
-    for name in names:
-        experiment, began = experiments[name], time.monotonic()
-        contestants = {each: partial(experiment.measure, each) for each in experiment.systems if each in systems}
-        for system, outcomes in alternate(1 if experiment.once else rounds, contestants).items():
-            for figures in outcomes:
-                for title, value in figures.items():
-                    measured.setdefault(title, {}).setdefault(system, []).append(value)
-        say(f"  measured {name} in {time.monotonic() - began:.0f} s")
-    return measured
+    failures: dict[str, str] = {}
 
 
-def rate(call: Callable[[], object], seconds: float) -> float:
-    """Repeat a call for `seconds`, and return the calls per second."""
-    count, began = 0, time.perf_counter()
-    while (elapsed := time.perf_counter() - began) < seconds:
-        call()
-        count += 1
-    return count / elapsed
+Results = dict[str, Outcome]
+"""By the experiment's name."""
 
 
-def _median(values: Sequence[float | None]) -> float:
-    return median([math.inf if value is None else value for value in values])
+class Score(NamedTuple):
+    """How a target stands. `reached` is the ratio to `reference`, or the figure itself if there is none."""
+
+    figure: float
+    reference: float | None
+    reached: float
+    met: bool
 
 
-def _cell(values: Sequence[float | None] | None) -> str:
-    if values is None:
+def all_experiments() -> dict[str, Experiment]:
+    """Return the experiments by their names, SCENARIO.EXPERIMENT. Those with main targets come first."""
+    found = {
+        f"{scenario}.{name}": experiment
+        for scenario in SCENARIOS
+        for name, experiment in importlib.import_module(f"benchmarks.{scenario}").EXPERIMENTS.items()
+    }
+    return dict(sorted(found.items(), key=lambda item: not item[1].is_main))
+
+
+def measure_one(experiments: Mapping[str, Experiment]) -> None:
+    """Be the program `python -m benchmarks.SCENARIO EXPERIMENT SYSTEM [SCALE [FILE]]`, which writes JSON."""
+    name, system, scale, path = [*sys.argv[1:], None, None, None, None][:4]
+    if name not in experiments or system not in experiments[name].systems:
+        choices = "".join(f"\n  {each} {'|'.join(experiments[each].systems)}" for each in experiments)
+        sys.exit(f"name an experiment and a system, or use bin/benchmarks:{choices}")
+    figures = experiments[name].measure(system, float(scale or 1))
+    with open(path or sys.stdout.fileno(), "w", encoding="utf-8") as file:
+        print(json.dumps(figures, ensure_ascii=False, indent=1), file=file)
+
+
+def more_is_better(title: str) -> bool:
+    return "per second" in title
+
+
+def _numbers(values: Sequence[float | None]) -> list[float]:
+    return [math.inf if value is None else value for value in values]
+
+
+def middle(measured: Measured, title: str, system: str) -> float | None:
+    """Return the median over the rounds, or None if the figure was not measured."""
+    values = measured.get(title, {}).get(system)
+    return statistics.median(_numbers(values)) if values else None
+
+
+def cell(value: float | None) -> str:
+    if value is None:
         return ""
-    value = _median(values)
-    return "not in time" if value == math.inf else f"{value:,.{0 if value >= 100 else 2}f}"
+    if value == math.inf:
+        return "not in time"
+    return f"{value:,.{0 if value >= 100 or isinstance(value, int) else 1 if value >= 10 else 2}f}"
 
 
-def say_results(measured: Measured, targets: Sequence[Target]) -> None:
-    """Print the medians, and then every target whose figures were measured."""
-    systems = list(dict.fromkeys(system for by_system in measured.values() for system in by_system))
-    say("")
-    say_table([["", *systems], *([title, *map(_cell, map(row.get, systems))] for title, row in measured.items())])
-    say("")
-    medians = {(title, system): _median(values) for title, row in measured.items() for system, values in row.items()}
-    for target in targets:
-        if target.figure in medians and target.reference in (None, *medians):
-            reached = medians[target.figure] / (medians[target.reference] if target.reference else 1)
-            unit = " x" if target.reference else ""
-            say(f"  {target.name}: {reached:,.2f}{unit} -> {verdict(reached, target.bound, target.at_most)}")
+def score(target: Target, measured: Measured) -> Score | None:
+    """Return None if a figure is missing."""
+    figure = middle(measured, *target.figure)
+    reference = middle(measured, *target.reference) if target.reference else None
+    if figure is None or (target.reference and not reference):
+        return None
+    reached = figure / (reference or 1)
+    return Score(figure, reference, reached, reached <= target.bound if target.at_most else reached >= target.bound)
+
+
+def slower(measured: Measured, baseline: Measured) -> Iterator[str]:
+    """Describe each figure that has become clearly worse."""
+    for title, by_system in baseline.items():
+        for system, rounds in by_system.items():
+            if system not in measured.get(title, {}):
+                continue
+            now, before = _numbers(measured[title][system]), _numbers(rounds)
+            lower, higher = (now, before) if more_is_better(title) else (before, now)
+            if max(lower) < min(higher) and statistics.median(lower) * SLOWER < statistics.median(higher):
+                change = f"{cell(statistics.median(before))} -> {cell(statistics.median(now))}"
+                yield f"{title} ({system}): {change}{', in a single round' if len(now) == 1 else ''}"

@@ -1,21 +1,14 @@
-"""A service beside a plain actor and Ray Serve, taking turns.
+"""Actors and services beside Ray's actors and Ray Serve, each through its own handle.
 
-python benchmarks/services.py [--only call batches] [--systems zcluster] [--rounds 1] [--quick] [--json FILE]
-
-It needs Ray Serve: `pip install "ray[serve]"`.
+Batches hold up to 32 calls, wait up to 5 ms, and go to one replica. For the faults, each of two replicas runs one call
+of 5 ms at a time. Ray Serve has no HTTP proxy and no access log, and may have enough calls in flight to fill batches.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import importlib.metadata
-import importlib.util
-import json
 import os
 import signal
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
@@ -25,31 +18,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import scorecard
-from common import facts, median, say_header, write
-from scorecard import Experiment, Figures, Target
+import zcluster
+from benchmarks import loads
+from benchmarks.peers import ray
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
 
-OWN, ACTOR, SERVE = SYSTEMS = ("zcluster", "actor", "Serve")
+RAY = "Ray"
 CALLERS = 64
 BATCH_SIZE = 32
 BATCH_S = 0.005
-FAIRNESS = (
-    "every measurement is a fresh program with a fresh system, and calls through the system's own handle",
-    f"batches: one replica; {CALLERS} coroutines; batches of up to {BATCH_SIZE}, which wait up to 5 ms and take 5 ms",
-    "Ray Serve has no HTTP proxy and no access log, and max_ongoing_requests is raised so that batches can fill",
-    f"faults: two replicas, each of which runs one call of 5 ms at a time; {CALLERS} coroutines",
-)
 
-CALL = "one call, there and back, µs"
-BATCHES = f"{CALLERS} callers, 5 ms a batch, calls per second"
+ACTOR_CALL = "one call of an actor, there and back, µs"
+CALL = "one call of a service, there and back, µs"
+BATCHES = f"calls per second by {CALLERS} callers, with 5 ms a batch"
 DEPLOY = "calls that fail in a deploy under load"
 KILL = "calls that fail when a replica is killed under load"
-
-TARGETS = (
-    Target("call, to a plain actor", (CALL, OWN), (CALL, ACTOR), 1.3, at_most=True),
-    Target("call, to Ray Serve", (CALL, OWN), (CALL, SERVE), 0.25, at_most=True),
-    Target("batches, to Ray Serve", (BATCHES, OWN), (BATCHES, SERVE), 1.5, at_most=False),
-)
 
 MODULE = f"""
 import os, time, zcluster
@@ -79,37 +62,37 @@ class Echo:
 
 @dataclass(frozen=True)
 class Served:
-    """A running service. `method` returns the function that calls a method; `deploy` replaces the replicas."""
+    """A running service. `method` returns the function that calls a method; `deploy` replaces the replicas.
+
+    `echoing_actor` starts an actor in the same system, and returns a function that calls it and waits.
+    """
 
     method: Callable[[str], Call]
     deploy: Callable[[], object]
+    echoing_actor: Callable[[], Call]
 
 
 @contextmanager
 def own_service(replicas: int) -> Iterator[Served]:
-    import zcluster
+    def echoing_actor() -> Call:
+        echo = client.actor(Echo).echo
+        return lambda number: echo(number).result()
 
     with tempfile.TemporaryDirectory() as directory:
-        os.environ["ZCLUSTER_HOME"] = directory
         Path(directory, "model.py").write_text(MODULE.replace("REPLICAS", str(replicas)))
-
-        def command(*arguments: str) -> None:
-            subprocess.run(
-                [sys.executable, "-m", "zcluster", *arguments], cwd=directory, check=True, capture_output=True
-            )
-
+        command = loads.Commands(directory)
         try:
             command("up", "--nodes", "1", "--workers", "2")
             command("deploy", "model")
-            with zcluster.connect() as client:
-                yield Served(partial(getattr, client.service("Model")), partial(command, "deploy", "model"))
+            with zcluster.connect(command.cluster_directory) as client:
+                deploy = partial(command, "deploy", "model")
+                yield Served(partial(getattr, client.service("Model")), deploy, echoing_actor)
         finally:
             command("down")
 
 
 @contextmanager
 def ray_serve(replicas: int) -> Iterator[Served]:
-    import ray
     from ray import serve
 
     @serve.deployment(
@@ -131,16 +114,18 @@ def ray_serve(replicas: int) -> Iterator[Served]:
             time.sleep(BATCH_S)
             return [2 * number for number in numbers]
 
-    ray.init("local", num_cpus=2, include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="error")
-    try:
+    def echoing_actor() -> Call:
+        actor = instance.remote(Echo).remote()
+        return lambda number: instance.get(actor.echo.remote(number))
+
+    with ray.running() as instance:
         serve.start(proxy_location="Disabled")
-        handle = serve.run(Model.bind(), route_prefix=None)
-        yield Served(lambda name: getattr(handle, name).remote, lambda: serve.run(Model.bind(), route_prefix=None))
-    finally:
-        ray.shutdown()
+        deploy = partial(serve.run, Model.bind(), route_prefix=None)
+        handle = deploy()
+        yield Served(lambda name: getattr(handle, name).remote, deploy, echoing_actor)
 
 
-SERVERS = {OWN: own_service, SERVE: ray_serve}
+SERVERS = {OWN: own_service, RAY: ray_serve}
 
 
 async def under_load(call: Callable[[], Awaitable[object]], meanwhile: Callable[[], Awaitable[Figures]]) -> Figures:
@@ -155,111 +140,81 @@ async def under_load(call: Callable[[], Awaitable[object]], meanwhile: Callable[
     return event.result()
 
 
-@dataclass(frozen=True)
-class Scenario:
-    """The experiments, with all sizes divided by `divisor`."""
+def batched_calls_per_s(double: Call, seconds: float) -> Figures:
+    answered = 0
 
-    divisor: int
+    async def call() -> None:
+        nonlocal answered
+        assert await double(21) == 42
+        answered += 1
 
-    def call(self, name: str) -> Figures:
-        if name != ACTOR:
-            with SERVERS[name](1) as served:
-                return self._round_trips(served.method("echo"))
-        import zcluster
+    async def count() -> Figures:
+        while answered < 4 * CALLERS:
+            await asyncio.sleep(0.1)
+        before, began = answered, time.perf_counter()
+        await asyncio.sleep(seconds)
+        while answered < before + 4 * CALLERS:  # on a busy machine, a short run may see no answer
+            await asyncio.sleep(0.1)
+        return {BATCHES: (answered - before) / (time.perf_counter() - began)}
 
-        with zcluster.LocalCluster(nodes=1, workers=2) as cluster, cluster.connect() as client:
-            return self._round_trips(client.actor(Echo).echo)
-
-    def _round_trips(self, echo: Call) -> Figures:
-        count, trips_ns = 3_000 // self.divisor, []
-        for number in range(count):
-            began_ns = time.perf_counter_ns()
-            assert echo(number).result() == number
-            trips_ns.append(time.perf_counter_ns() - began_ns)
-        return {CALL: median(trips_ns[count // 3 :]) / 1000}
-
-    def batches(self, name: str) -> Figures:
-        answered = 0
-
-        async def call() -> None:
-            nonlocal answered
-            assert await double(21) == 42
-            answered += 1
-
-        async def count() -> Figures:
-            while answered < 4 * CALLERS:
-                await asyncio.sleep(0.1)
-            before, began = answered, time.perf_counter()
-            await asyncio.sleep(5 / self.divisor)
-            while answered < before + 4 * CALLERS:  # on a busy machine, a short run may see no answer
-                await asyncio.sleep(0.1)
-            return {BATCHES: (answered - before) / (time.perf_counter() - began)}
-
-        with SERVERS[name](1) as served:
-            double = served.method("double")
-            return asyncio.run(under_load(call, count))
-
-    def faults(self, name: str) -> Figures:
-        pids: list[int] = []
-        failures: list[Exception] = []
-
-        async def call() -> None:
-            try:
-                pids.append(await work())
-            except Exception as error:
-                failures.append(error)
-
-        async def until_served_by_two_others(earlier: set[int]) -> None:
-            while len(set(pids[-4 * CALLERS :])) != 2 or earlier & set(pids[-4 * CALLERS :]):
-                await asyncio.sleep(0.1)
-
-        async def disturb() -> Figures:
-            await until_served_by_two_others(set())
-            old = set(pids)
-            await asyncio.to_thread(served.deploy)
-            await until_served_by_two_others(old)
-            in_deploy, victim = len(failures), pids[-1]
-            os.kill(victim, signal.SIGKILL)
-            await until_served_by_two_others({victim})
-            return {DEPLOY: in_deploy, KILL: len(failures) - in_deploy}
-
-        with SERVERS[name](2) as served:
-            work = served.method("work")
-            return asyncio.run(under_load(call, disturb))
+    return asyncio.run(under_load(call, count))
 
 
-def in_fresh_program(experiment: str, quick: bool, name: str) -> Figures:
-    """Run this script for one measurement, so that no earlier one has left threads in it."""
-    command = [sys.executable, __file__, "--measure", experiment, name, *(["--quick"] if quick else [])]
-    output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
-    return json.loads(next(line for line in output.splitlines() if line.startswith("{")))
+def calls(system: str, scale: float) -> Figures:
+    count = int((3_000 if system == OWN else 900) * scale)
+    with SERVERS[system](1) as served:
+        echo = served.method("echo")
+        return {
+            ACTOR_CALL: loads.round_trip_us(served.echoing_actor(), count),
+            CALL: loads.round_trip_us(lambda number: echo(number).result(), count),
+            **batched_calls_per_s(served.method("double"), 3 * scale),
+        }
 
 
-def main() -> None:
-    systems = {"call": SYSTEMS, "batches": (OWN, SERVE), "faults": (OWN, SERVE)}
-    parser = scorecard.parser_for("A service beside an actor and Ray Serve.", tuple(systems), SYSTEMS, timed=False)
-    parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    rounds, scenario = (1, Scenario(10)) if arguments.quick else (arguments.rounds, Scenario(1))
-    if arguments.measure:
-        experiment, name = arguments.measure
-        print(json.dumps(getattr(scenario, experiment)(name)))
-        return
-    if SERVE in arguments.systems and importlib.util.find_spec("ray") is None:
-        parser.error('Ray Serve is not installed: pip install "ray[serve]", or leave it out with --systems')
-    experiments = {
-        name: Experiment(partial(in_fresh_program, name, arguments.quick), contestants, once=name == "faults")
-        for name, contestants in systems.items()
-    }
-    peers = f"Ray Serve {importlib.metadata.version('ray')}" if SERVE in arguments.systems else ""
-    known = facts(peers=peers, rounds=rounds, divisor=scenario.divisor)
-    say_header("Services", known, FAIRNESS)
-    measured = scorecard.run(experiments, arguments.only, arguments.systems, rounds)
-    scorecard.say_results(measured, TARGETS)
-    write(arguments.json, "services", known, measured)
+def faults(system: str, scale: float) -> Figures:
+    pids: list[int] = []
+    failures: list[Exception] = []
 
+    async def call() -> None:
+        try:
+            pids.append(await work())
+        except Exception as error:
+            failures.append(error)
+
+    async def until_served_by_two_others(earlier: set[int]) -> None:
+        while len(set(pids[-4 * CALLERS :])) != 2 or earlier & set(pids[-4 * CALLERS :]):
+            await asyncio.sleep(0.1)
+
+    async def disturb() -> Figures:
+        await until_served_by_two_others(set())
+        old = set(pids)
+        await asyncio.to_thread(served.deploy)
+        await until_served_by_two_others(old)
+        in_deploy, victim = len(failures), pids[-1]
+        os.kill(victim, signal.SIGKILL)
+        await until_served_by_two_others({victim})
+        return {DEPLOY: in_deploy, KILL: len(failures) - in_deploy}
+
+    with SERVERS[system](2) as served:
+        work = served.method("work")
+        return asyncio.run(under_load(call, disturb))
+
+
+EXPERIMENTS = {
+    "calls": Experiment(
+        calls,
+        (OWN, RAY),
+        rounds=1,
+        targets=[
+            beside(ACTOR_CALL, RAY, 0.5),
+            Target("call of a service, to an actor's", (CALL, OWN), (ACTOR_CALL, OWN), 1.3),
+            beside(CALL, RAY, 0.25),
+            beside(BATCHES, RAY, 1.5),
+        ],
+        limit_s=90,
+    ),
+    "faults": Experiment(faults, (OWN, RAY), rounds=1, limit_s=90),
+}
 
 if __name__ == "__main__":
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    os.environ.setdefault("RAY_worker_niceness", "0")  # by default, any other load starves the workers
-    main()
+    measure_one(EXPERIMENTS)

@@ -1,140 +1,98 @@
-"""What it costs to have a cluster: `up` to ready, `--help`, an idle cluster's processor time, a replica's memory.
+"""The cost of having a cluster: the time until it serves, its memory, and its CPU use while nothing happens.
 
-python benchmarks/startup.py [--rounds 5] [--idle-seconds 20] [--quick] [--json FILE]
+zcluster's start is the whole command `up`, and its CPU use is that of all its processes. etcd's start lasts from the
+first spawn to the first acknowledged put.
 """
 
 from __future__ import annotations
 
-import json
 import os
-import shutil
-import subprocess
-import sys
 import tempfile
+import threading
 import time
-from pathlib import Path
-from typing import Any
+from contextlib import suppress
 
-import psutil
-from common import facts, median, options, processor_seconds, say, say_header, say_table, spread, verdict, write
-from peers import etcd
+import zcluster
+from benchmarks import loads
+from benchmarks.peers import etcd
+from benchmarks.scorecard import ETCD, ONE_NODE, OWN, Experiment, Figures, limits, measure_one
+from zcluster.admin.cluster import Cluster
+from zcluster.system.process import find_processes
 
-COMMAND = str(Path(sys.executable).with_name("zcluster"))
-TARGETS = {"up_s": 1.0, "help_ms": 200.0, "idle_percent": 2.0, "replica_rss_mb": 50.0}
-FAIRNESS = (
-    "up: the whole command, from its start to its exit: 3 nodes, 3 workers, router, supervisor, fresh data each time",
-    "idle: user and system time of every process of the cluster, supervisor and router included, from /proc",
-    "etcd beside it: from the first spawn to the first acknowledged put; idle and memory of its three processes",
-)
+MEMBERS, ACTORS = 100, 30
+SETTLE_S = 1.0
 
-
-def run(environment: dict[str, str], *arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [COMMAND, *arguments],
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
+UP = "from the start command until the cluster serves, s"
+IDLE = "CPU use of an idle cluster, % of a core"
+MEMORY = "memory of an empty replica, MB"
+WAITING = f"CPU use with {MEMBERS} waiting group members and {ACTORS} idle actors, % of a core"
 
 
-def timed(environment: dict[str, str], *arguments: str) -> float:
-    began = time.perf_counter()
-    run(environment, *arguments)
-    return time.perf_counter() - began
+def idle_figures(up_s: float, pids: list[int], replicas: list[int], scale: float) -> Figures:
+    time.sleep(SETTLE_S)
+    return {UP: up_s, IDLE: loads.processor_percent(pids, 2 * scale), MEMORY: loads.memory_mb(replicas, "VmRSS")}
 
 
-def cluster_processes(home: str) -> list[psutil.Process]:
-    """Every process of clusters under `home`, found by its environment."""
-    found = []
-    for process in psutil.process_iter():
-        try:
-            if process.pid != os.getpid() and process.environ().get("ZCLUSTER_HOME") == home:
-                found.append(process)
-        except (psutil.AccessDenied, psutil.NoSuchProcess, psutil.ZombieProcess):
-            continue
-    return found
-
-
-def idle_percent(pids: list[int], seconds: float) -> float:
-    """Of one core, over `seconds` in which nobody asks for anything."""
-    before, began = processor_seconds(pids), time.perf_counter()
-    time.sleep(seconds)
-    return 100 * (processor_seconds(pids) - before) / (time.perf_counter() - began)
-
-
-def resident_mb(pids: list[int]) -> list[float]:
-    return [psutil.Process(pid).memory_info().rss / 1e6 for pid in pids]
-
-
-def measure_up(rounds: int, idle_seconds: float) -> dict[str, Any]:
-    home = tempfile.mkdtemp(prefix="zcb-")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("ZCLUSTER_")}
-    environment["ZCLUSTER_HOME"] = home
-    measured: dict[str, Any] = {"up_s": [], "help_ms": [], "idle_percent": [], "replica_rss_mb": [], "rss_mb": []}
-    try:
-        run(environment, "--help")  # once, to have everything compiled and cached
-        for _ in range(max(5, rounds)):
-            measured["help_ms"].append(1000 * timed(environment, "--help"))
-        for number in range(rounds):
-            measured["up_s"].append(timed(environment, "up"))
-            try:
-                if number == 0:
-                    time.sleep(3.0)
-                    pids = [process.pid for process in cluster_processes(home)]
-                    measured["processes"] = len(pids)
-                    measured["idle_percent"].append(idle_percent(pids, idle_seconds))
-                    status = json.loads(run(environment, "status", "--json").stdout)
-                    measured["replica_rss_mb"] = resident_mb([node["pid"] for node in status["nodes"]])
-                    measured["rss_mb"].append(sum(resident_mb(pids)))
-            finally:
-                run(environment, "down", "--purge", "--yes")
-    finally:
-        shutil.rmtree(home, ignore_errors=True)
-    return measured
-
-
-def measure_etcd(rounds: int, idle_seconds: float) -> dict[str, Any]:
-    measured: dict[str, Any] = {"up_s": [], "idle_percent": [], "replica_rss_mb": []}
-    for number in range(rounds):
+def empty(system: str, scale: float) -> Figures:
+    if system == ETCD:
         with etcd.EtcdCluster() as cluster:
-            measured["up_s"].append(cluster.ready_seconds)
-            if number == 0:
-                time.sleep(3.0)
-                measured["idle_percent"].append(idle_percent(cluster.pids, idle_seconds))
-                measured["replica_rss_mb"] = resident_mb(cluster.pids)
-    return measured
+            return idle_figures(cluster.ready_seconds, cluster.pids, cluster.pids, scale)
+    with tempfile.TemporaryDirectory() as directory:
+        command = loads.Commands(directory)
+        try:
+            up_s = loads.seconds_of(lambda: command("up", "--nodes", str(loads.SETTINGS[system]["nodes"])))
+            time.sleep(SETTLE_S)  # for the workers, which `up` does not wait for
+            processes = find_processes(command.cluster_directory)
+            replicas = loads.replica_pids(Cluster(command.cluster_directory))
+            return idle_figures(up_s, [pid for pid, _ in processes], replicas, scale)
+        finally:
+            command("down", "--purge", "--yes")
 
 
-def main() -> None:
-    parser = options("Start-up, idle cost and memory, etcd beside it.", rounds=5)
-    parser.add_argument("--idle-seconds", type=float, default=20.0)
-    parser.add_argument("--no-peer", action="store_true", help="zcluster only")
-    arguments = parser.parse_args()
-    rounds, idle_seconds = (1, 5.0) if arguments.quick else (arguments.rounds, arguments.idle_seconds)
-    known = facts(rounds=rounds, idle_seconds=idle_seconds)
-    say_header("Start-up, idle cost and memory", known, FAIRNESS)
-    own = measure_up(rounds, idle_seconds)
-    peer: dict[str, Any] = {}
-    if not arguments.no_peer:
-        etcd.ensure_installed()
-        peer = measure_etcd(rounds, idle_seconds)
-    titles = {
-        "up_s": ("up to ready, s", 2),
-        "help_ms": ("zcluster --help, ms", 0),
-        "idle_percent": ("idle cluster, % of one core", 2),
-        "replica_rss_mb": ("a replica resident, MB", 1),
-    }
-    rows = [["", "zcluster", "etcd", "target"]]
-    for name, (title, digits) in titles.items():
-        beside = spread(peer[name], digits) if peer.get(name) else "-"
-        reached = max(own[name]) if name == "replica_rss_mb" else median(own[name])
-        rows.append([title, spread(own[name], digits), beside, verdict(reached, TARGETS[name], True)])
-    say_table(rows)
-    say(f"  all {own['processes']} processes of the cluster together: {own['rss_mb'][0]:.0f} MB resident")
-    write(arguments.json, "startup", known, {"zcluster": own, "etcd": peer})
+class Idle:
+    def pid(self) -> int:
+        return os.getpid()
 
+
+def wait_as_member(client: zcluster.Client, number: int, received: threading.Semaphore) -> None:
+    """Be the only member of a group, and wait for batches until the client is closed."""
+    with suppress(zcluster.Error), client.stream("events").group(f"group-{number}") as group:
+        for batch in group:
+            batch.commit()
+            received.release()
+
+
+def waiting(system: str, scale: float) -> Figures:
+    """Count every process: the cluster's, the actors', and this one, in which each member is a thread."""
+    received = threading.Semaphore(0)
+
+    def reach_all_members() -> None:
+        client.stream("events").append(b"event")
+        if not all(received.acquire(timeout=30) for _ in range(MEMBERS)):
+            raise RuntimeError("a member did not receive the record")
+
+    with loads.own_cluster(system, workers=1) as (cluster, client):
+        actors = [client.actor(Idle) for _ in range(ACTORS)]
+        pids = {os.getpid(), *(actor.pid().result() for actor in actors)}
+        for number in range(MEMBERS):
+            threading.Thread(target=wait_as_member, args=(client, number, received), daemon=True).start()
+        reach_all_members()
+        time.sleep(2 * SETTLE_S)
+        pids.update(pid for pid, _ in find_processes(cluster.directory))
+        percent = loads.processor_percent(pids, 10 * scale)  # a whole ttl, so that it includes the leases' renewals
+        reach_all_members()
+    return {WAITING: percent}
+
+
+EXPERIMENTS = {
+    "empty": Experiment(
+        empty,
+        (OWN, ETCD, ONE_NODE),
+        rounds=2,
+        targets=limits({UP: 1, IDLE: 2, MEMORY: 50}),
+    ),
+    "waiting": Experiment(waiting, (OWN,), targets=limits({WAITING: 4}, main=True), limit_s=90),
+}
 
 if __name__ == "__main__":
-    main()
+    measure_one(EXPERIMENTS)

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Protocol
 
-from peers.nats import SERVERS, NatsCluster
-from peers.redis import RedisServer
-
 import zcluster
+from benchmarks.loads import SETTINGS
+from benchmarks.peers.nats import SERVERS, NatsCluster
+from benchmarks.peers.redis import RedisServer
 
 STREAM = "bench"
 GROUP = "readers"
@@ -104,8 +104,8 @@ class JetStream:
 @contextmanager
 def started(name: str) -> Iterator[str]:
     """Start a system with an empty stream, and provide the address for `connected`."""
-    if name == "zcluster":
-        with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
+    if name in SETTINGS:
+        with zcluster.LocalCluster(workers=0, **SETTINGS[name]) as cluster:
             yield str(cluster.directory)
     elif name == "Redis":
         with RedisServer() as server:
@@ -133,7 +133,7 @@ async def _create_stream(url: str) -> str:
 
 @asynccontextmanager
 async def connected(name: str, address: str) -> AsyncIterator[System]:
-    if name == "zcluster":
+    if name in SETTINGS:
         with zcluster.connect(address) as client:
             yield Zcluster(client)
     elif name == "Redis":

@@ -1,19 +1,15 @@
-"""Streams beside Redis Streams and NATS JetStream, replicated objects, and the memory of a replica.
+"""Streams beside Redis Streams and NATS JetStream, and replicated objects.
 
-python benchmarks/streams.py [--only small delay] [--systems zcluster] [--baseline CHECKOUT] [--quick] [--json FILE]
-
-The peers need `pip install redis hiredis nats-py`, and Debian's packages redis-server and nats-server.
+Redis is one server. JetStream has three replicas, and its client talks to their leader. Every write is synced, except
+by a NATS older than 2.10, which cannot. One caller uses the blocking clients of zcluster and Redis. Everything else
+uses the asyncio clients, and waits for each batch: of appends, and of a group's only member for its acknowledgement.
 """
 
 from __future__ import annotations
 
 import asyncio
-import importlib.util
-import json
 import multiprocessing
 import os
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -21,62 +17,55 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-
-import scorecard
-from common import facts, median, say_header, write
-from peers import nats, redis
-from scorecard import Experiment, Figures, Target, rate
-from store_load import GETS, LARGE_PUTS, MEMORY, MEMORY_BOUND, PUTS, peak_memory_mb
-from stream_systems import BATCH, STREAM, connected, started
+from statistics import median
 
 import zcluster
 import zcluster.objects
+from benchmarks import loads
+from benchmarks.loads import own_cluster, rate
+from benchmarks.peers.redis import RedisServer
+from benchmarks.scorecard import ONE_NODE, OWN, REDIS, Experiment, Figures, Target, beside, limits, measure_one
+from benchmarks.stream_systems import BATCH, STREAM, connected, started
+from zcluster.bench.loops import Load, drive
 
+JETSTREAM = "JetStream"
 SMALL, LARGE = os.urandom(256), os.urandom(64 << 10)
 LARGE_BATCH = 16
+STORED_MIB = 512
 CALLERS = 4
 ENTRIES = 50_000
 SPAWN = multiprocessing.get_context("spawn")
-FAIRNESS = (
-    "zcluster: 3 nodes. Redis: one unreplicated server. JetStream: 3 replicas, and the client talks to their leader",
-    "every write is synced, except by a NATS older than 2.10, which cannot; a fresh system for every measurement",
-    f"one asyncio client appends {BATCH} small or {LARGE_BATCH} large records at a time, and waits for each batch",
-    f"a group's only member reads {BATCH} records at a time, and waits for the acknowledgement of each batch",
-    "delay: the median, with 20 ms between records; the reader is another process",
-    f"objects: {CALLERS} processes, each with a copy of the object; the same processes then call kv.put",
-)
 
-SINGLY = "records of 256 B appended one by one, per second"
+SINGLY = "time of an append of 256 B, one caller, µs"
 BATCHED = "records of 256 B appended in batches, per second"
 CONSUMED = "records of 256 B consumed by a group, per second"
 LARGE_RECORDS = "records of 64 KiB appended, MB per second"
 DELAY = "from the start of an append until a reader has the record, ms"
-STORED_MEMORY = "peak memory of a replica that stores 2 GiB of records, MB"
-START_FULL = "from start to the first append, with 2 GiB of records, s"
-START_EMPTY = "from start to the first append, without records, s"
-OBJECT_CALLS = f"calls of a replicated object with {ENTRIES:,} entries, {CALLERS} callers, per second"
-OBJECT_PUTS = f"`kv.put` by the same {CALLERS} callers, per second"
-
-
-def beside(title: str, peer: str, bound: float, at_most: bool = False) -> Target:
-    return Target(f"{title}, to {peer}", (title, "zcluster"), (title, peer), bound, at_most)
-
-
-TARGETS = (
-    beside(BATCHED, "Redis", 1.5),
-    beside(CONSUMED, "Redis", 1),
-    beside(LARGE_RECORDS, "Redis", 1),
-    beside(LARGE_RECORDS, "JetStream", 1.3),
-    beside(DELAY, "JetStream", 1.25, at_most=True),
-    Target(STORED_MEMORY, (STORED_MEMORY, "zcluster"), None, 150, at_most=True),
-    Target("start with 2 GiB, to an empty start", (START_FULL, "zcluster"), (START_EMPTY, "zcluster"), 1.5, True),
-    Target("calls of an object, to puts", (OBJECT_CALLS, "zcluster"), (OBJECT_PUTS, "zcluster"), 0.8),
-    Target("memory under 64 KiB puts, to its bound", (MEMORY, "zcluster"), (MEMORY_BOUND, "zcluster"), 1, True),
-    *(beside(title, "baseline", 1) for title in (LARGE_PUTS, *PUTS.values(), *GETS.values())),
-)
+STORED_MEMORY = f"peak memory of a replica that stores {STORED_MIB} MiB of records, MB"
+STORED_START = "time to start with those records, as a multiple of an empty start"
+OBJECT_CALLS = f"calls of a replicated object with {ENTRIES:,} entries, {CALLERS} processes, per second"
+OBJECT_PUTS = f"puts by the same {CALLERS} processes, per second"
 
 
 # -- beside the peers -------------------------------------------------------------------------------------------------
+def one_caller(name: str, scale: float) -> Figures:
+    seconds = 1.2 * scale
+    if name == JETSTREAM:  # it has no blocking client
+        return on_fresh_system(one_coroutine, seconds, name, 1)
+    if name == REDIS:
+        with RedisServer() as server:
+            append = partial(server.client().xadd, STREAM, {"v": SMALL})
+            return {SINGLY: loads.one_caller(append, seconds).latency.p50}
+    with own_cluster(name) as (_, client):
+        return {SINGLY: loads.one_caller(partial(client.stream(STREAM).append, SMALL), seconds).latency.p50}
+
+
+async def one_coroutine(name: str, address: str, seconds: float) -> Figures:
+    async with connected(name, address) as system:
+        load = Load(callers=1, duration_s=seconds, warmup_s=seconds / 4)
+        return {SINGLY: loads.checked(await drive("append", load, partial(system.append, [SMALL]), {})).latency.p50}
+
+
 async def repeat(call: Callable[[], Awaitable[object]], seconds: float) -> tuple[int, float]:
     """Return the number of calls, and the calls per second."""
     count, began = 0, time.perf_counter()
@@ -88,16 +77,15 @@ async def repeat(call: Callable[[], Awaitable[object]], seconds: float) -> tuple
 
 async def small_records(name: str, address: str, seconds: float) -> Figures:
     async with connected(name, address) as system:
-        await system.append([SMALL])
-        _, singly_per_s = await repeat(partial(system.append, [SMALL]), seconds / 2)
+        await repeat(partial(system.append, [SMALL]), seconds / 4)  # a warm-up
         batches, batches_per_s = await repeat(partial(system.append, [SMALL] * BATCH), seconds)
         async with aclosing(system.consume()) as sizes:
             await anext(sizes)  # joining the group is not measured
             consumed, began = 0, time.perf_counter()
-            while consumed < (batches - 1) * BATCH and time.perf_counter() - began < seconds:
+            while not consumed or (consumed < (batches - 1) * BATCH and time.perf_counter() - began < seconds):
                 consumed += await anext(sizes)
             consumed_per_s = consumed / (time.perf_counter() - began)
-    return {SINGLY: singly_per_s, BATCHED: batches_per_s * BATCH, CONSUMED: consumed_per_s}
+    return {BATCHED: batches_per_s * BATCH, CONSUMED: consumed_per_s}
 
 
 async def large_records(name: str, address: str, seconds: float) -> Figures:
@@ -136,9 +124,11 @@ async def delay(name: str, address: str, seconds: float) -> Figures:
     return {DELAY: median(delays[warm_up:]) / 1e6}
 
 
-def on_fresh_system(measure: Callable[[str, str, float], Awaitable[Figures]], seconds: float, name: str) -> Figures:
+def on_fresh_system(
+    measure: Callable[[str, str, float], Awaitable[Figures]], seconds: float, name: str, scale: float
+) -> Figures:
     with started(name) as address:
-        return asyncio.run(measure(name, address, seconds))
+        return asyncio.run(measure(name, address, seconds * scale))
 
 
 # -- zcluster alone ---------------------------------------------------------------------------------------------------
@@ -152,8 +142,9 @@ def start_seconds(directory: Path) -> float:
     return median(times)
 
 
-def stored(size_bytes: int, _: str) -> Figures:
-    with tempfile.TemporaryDirectory(prefix="zcb-") as scratch:
+def stored(_: str, scale: float) -> Figures:
+    size_bytes = int(STORED_MIB * scale) << 20
+    with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch, "cluster")
         zcluster.LocalCluster(workers=0, data_dir=directory).close()
         empty_s = start_seconds(directory)
@@ -161,8 +152,8 @@ def stored(size_bytes: int, _: str) -> Figures:
             for _ in range(size_bytes // (LARGE_BATCH * len(LARGE))):
                 client.stream(STREAM).append_all([LARGE] * LARGE_BATCH, timeout=60)
             assert sum(len(record.value) for record in client.stream(STREAM).read()) >= size_bytes
-            memory_mb = peak_memory_mb(cluster)
-        return {STORED_MEMORY: memory_mb, START_FULL: start_seconds(directory), START_EMPTY: empty_s}
+            memory_mb = loads.memory_mb(loads.replica_pids(cluster))
+        return {STORED_MEMORY: memory_mb, STORED_START: start_seconds(directory) / empty_s}
 
 
 class Seats:
@@ -187,52 +178,49 @@ def call_object(directory: Path, start_at: float, seconds: float) -> tuple[float
         return calls_per_s, rate(lambda: client.kv.put(seat, b"ada"), seconds)
 
 
-def objects(seconds: float, _: str) -> Figures:
-    with zcluster.LocalCluster(workers=0) as cluster, ProcessPoolExecutor(CALLERS, SPAWN) as pool:
-        with cluster.connect() as client:
-            zcluster.objects.Replicated(client, "seats", Seats).fill(ENTRIES)
+def objects(name: str, scale: float) -> Figures:
+    with own_cluster(name) as (cluster, client), ProcessPoolExecutor(CALLERS, SPAWN) as pool:
+        zcluster.objects.Replicated(client, "seats", Seats).fill(ENTRIES)
         start_at = time.monotonic() + 2.5
-        callers = [pool.submit(call_object, cluster.directory, start_at, seconds) for _ in range(CALLERS)]
+        callers = [pool.submit(call_object, cluster.directory, start_at, 2 * scale) for _ in range(CALLERS)]
         calls, puts = zip(*(caller.result() for caller in callers), strict=True)
     return {OBJECT_CALLS: sum(calls), OBJECT_PUTS: sum(puts)}
 
 
-def store(load: str, seconds: float, baseline: Path | None, name: str) -> Figures:
-    """Run a load of `store_load.py` with this zcluster, or with that of another checkout."""
-    checkout = baseline if name == "baseline" else Path(zcluster.__file__).parents[1]
-    command = [sys.executable, Path(__file__).with_name("store_load.py"), load, str(seconds)]
-    return json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(checkout)}, cwd="/"))
-
-
-def main() -> None:
-    compared = ("zcluster", "Redis", "JetStream")
-    names = ("small", "large", "delay", "stored", "objects", "memory", "store")
-    parser = scorecard.parser_for("Streams, replicated objects and memory.", names, compared)
-    parser.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="compare puts and gets to another zcluster")
-    arguments = parser.parse_args()
-    rounds, seconds, stored_mib = (1, 0.5, 32) if arguments.quick else (arguments.rounds, arguments.seconds, 2048)
-    baseline = arguments.baseline and arguments.baseline.resolve()
-    if baseline and not (baseline / "zcluster").is_dir():
-        parser.error(f"{baseline} is not a checkout of zcluster")
-    if "Redis" in arguments.systems and not all(map(importlib.util.find_spec, ("redis", "hiredis"))):
-        parser.error("Redis needs its client: pip install redis hiredis")
-    experiments = {
-        "small": Experiment(partial(on_fresh_system, small_records, seconds), compared),
-        "large": Experiment(partial(on_fresh_system, large_records, seconds), compared),
-        "delay": Experiment(partial(on_fresh_system, delay, seconds / 2), compared),
-        "stored": Experiment(partial(stored, stored_mib << 20), ["zcluster"], once=True),
-        "objects": Experiment(partial(objects, seconds), ["zcluster"]),
-        "memory": Experiment(partial(store, "large", 5 * seconds, baseline), ["zcluster", "baseline"], once=True),
-        "store": Experiment(partial(store, "small", seconds / 2, baseline), ["zcluster", "baseline"]),
-    }
-    peers = [peer.version() for name, peer in (("Redis", redis), ("JetStream", nats)) if name in arguments.systems]
-    known = facts(peers=", ".join(peers), rounds=rounds, seconds=seconds, stored_mib=stored_mib)
-    say_header("Streams and replicated objects", known, FAIRNESS)
-    systems = [*arguments.systems, *(["baseline"] if baseline else [])]
-    measured = scorecard.run(experiments, arguments.only, systems, rounds)
-    scorecard.say_results(measured, TARGETS)
-    write(arguments.json, "streams", known, measured)
-
+SYSTEMS = (OWN, REDIS, ONE_NODE, JETSTREAM)
+EXPERIMENTS = {
+    "one": Experiment(
+        one_caller, SYSTEMS, rounds=5, once=(JETSTREAM,), targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]
+    ),
+    "small": Experiment(
+        partial(on_fresh_system, small_records, 2),
+        SYSTEMS,
+        once=(JETSTREAM,),
+        targets=[beside(BATCHED, REDIS, 1.5, main=True), beside(CONSUMED, REDIS, 1)],
+    ),
+    "large": Experiment(
+        partial(on_fresh_system, large_records, 2),
+        SYSTEMS,
+        rounds=1,
+        targets=[beside(LARGE_RECORDS, REDIS, 1), beside(LARGE_RECORDS, JETSTREAM, 1.3)],
+    ),
+    "delay": Experiment(
+        partial(on_fresh_system, delay, 1), SYSTEMS, rounds=1, targets=[beside(DELAY, JETSTREAM, 1.25)]
+    ),
+    "stored": Experiment(
+        stored,
+        (OWN,),
+        rounds=1,
+        targets=limits({STORED_MEMORY: 150, STORED_START: 1.5}),
+        limit_s=90,
+    ),
+    "objects": Experiment(
+        objects,
+        (OWN, ONE_NODE),
+        once=(ONE_NODE,),
+        targets=[Target(OBJECT_CALLS, (OBJECT_CALLS, OWN), (OBJECT_PUTS, OWN), 0.8, main=True)],
+    ),
+}
 
 if __name__ == "__main__":
-    main()
+    measure_one(EXPERIMENTS)

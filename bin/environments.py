@@ -23,28 +23,46 @@ def locked(directory: Path) -> Iterator[None]:
         yield
 
 
-def make_environment(directory: Path, requirements: Sequence[str], python: str = sys.executable) -> Path:
+def make_environment(
+    directory: Path, requirements: Sequence[str], python: str = sys.executable, without_dependencies: Sequence[str] = ()
+) -> Path:
     """Create an environment with `requirements`, unless it exists, and return its interpreter.
+
+    The packages in `without_dependencies` are added whatever versions they ask for.
 
     Raises: CalledProcessError.
     """
     interpreter, stamp = directory / "bin" / "python", directory / "stamp"
-    wanted = repr((os.path.realpath(python), ROOT, requirements))
+    wanted = repr((os.path.realpath(python), directory, requirements, without_dependencies))
     with locked(directory):
         if not (interpreter.exists() and stamp.exists() and stamp.read_text() == wanted):
-            _install(directory, requirements, python)
+            _install(directory, requirements, python, without_dependencies)
             stamp.write_text(wanted)
     return interpreter
 
 
-def _install(directory: Path, requirements: Sequence[str], python: str) -> None:
+def _install(directory: Path, requirements: Sequence[str], python: str, without_dependencies: Sequence[str]) -> None:
     interpreter = directory / "bin" / "python"
-    print(f"installing packages in {directory.relative_to(ROOT)}", flush=True)
+    print(f"installing packages in {directory}", flush=True)
     uv = shutil.which("uv", path=f"{ROOT / '.venv' / 'bin'}:{os.environ.get('PATH', '')}")
     if uv:  # ten times as fast as pip
         subprocess.run([python, "-m", "venv", "--clear", "--without-pip", directory], check=True)
-        subprocess.run([uv, "pip", "install", "--quiet", "--python", interpreter, *requirements], check=True)
+        install = [uv, "pip", "install", "--quiet", "--python", interpreter]
     else:
         subprocess.run([python, "-m", "venv", "--clear", directory], check=True)
-        pip = [interpreter, "-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-input", "--no-compile"]
-        subprocess.run([*pip, *requirements], check=True)
+        install = [interpreter, "-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-input"]
+        install.append("--no-compile")
+    subprocess.run([*install, *requirements], check=True)
+    if without_dependencies:
+        subprocess.run([*install, "--no-deps", *without_dependencies], check=True)
+
+
+def loopback_only() -> list[str]:
+    """Return the words that run a command in a network of its own, or nothing where that is not permitted.
+
+    Ray and Dask look for other machines, and Ray for those of a cloud. In that network they find only the loopback.
+    """
+    prefix = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    if shutil.which("unshare") and not subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode:
+        return prefix
+    return []

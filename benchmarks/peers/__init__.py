@@ -1,1 +1,35 @@
-"""Other people's systems, set up the way they recommend, to measure zcluster against."""
+"""The systems that zcluster is compared with: which programs they need, and their versions."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection
+from importlib.metadata import version
+
+from benchmarks.peers import etcd, nats, redis
+
+_PYTHON_PEERS = ("redis", "huey", "celery", "arq", "dask", "ray", "joblib")
+_TITLES = {"redis": "redis-py", "celery": "Celery", "dask": "Dask", "ray": "Ray"}
+
+
+def missing(systems: Collection[str]) -> list[str]:
+    """Return the Debian packages that these systems need, and that are not installed."""
+    packages = etcd.missing() if "etcd" in systems or "zcluster-etcd" in systems else []
+    if {"Redis", "Celery", "arq"}.intersection(systems) and not all(map(shutil.which, redis.PROGRAMS)):
+        packages.append("redis-server")
+    if "JetStream" in systems and not shutil.which(nats.PROGRAM):
+        packages.append("nats-server")
+    return packages
+
+
+def build(systems: Collection[str]) -> None:
+    """Compile the load generators now, so that no measurement waits for that."""
+    if "etcd" in systems:
+        for source in (etcd.LOAD_SOURCE, etcd.COORDINATION_SOURCE):
+            etcd.build_load_generator(source)
+
+
+def versions() -> str:
+    programs = {"etcd": etcd, redis.PROGRAMS[0]: redis, nats.PROGRAM: nats}
+    servers = [peer.version() for program, peer in programs.items() if shutil.which(program)]
+    return ", ".join([*servers, *(f"{_TITLES.get(name, name)} {version(name)}" for name in _PYTHON_PEERS)])

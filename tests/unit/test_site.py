@@ -58,7 +58,7 @@ def test_layer_table_is_current(docs: ModuleType) -> None:
 def test_figures_are_those_of_the_stored_results(page: Path) -> None:
     text = page.read_text()
     assert report.BLOCK.search(text)
-    assert report.page(text) == text, "run: python benchmarks/report.py"
+    assert report.page(text, report.load()) == text, "run: python -m benchmarks.report"
 
 
 def test_reference_has_every_public_name(docs: ModuleType) -> None:

@@ -3,20 +3,16 @@
 Both come from Debian packages (`PACKAGES`); nothing is downloaded in any other way, and the generator is built offline
 against the packaged sources. Members run with etcd's defaults (every write synced before it is acknowledged, heartbeat
 100 ms, election timeout 1 s) and data directories under the temporary directory, like zcluster's own.
-
-    python -m peers.etcd --callers 256 --seconds 5          (from benchmarks/)
 """
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import hashlib
 import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import time
@@ -26,12 +22,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from benchmarks.peers.ports import free_ports
+
 PACKAGES = ("etcd-server", "golang-go", "golang-etcd-server-dev")
 GOPATH = Path("/usr/share/gocode")
 CLIENT_SOURCES = GOPATH / "src" / "go.etcd.io" / "etcd" / "clientv3"
 LOAD_SOURCE = Path(__file__).with_name("load.go")
 COORDINATION_SOURCE = Path(__file__).with_name("coordination.go")
-CONNECTIONS = 8
 READY_SECONDS_MAX = 20.0
 
 
@@ -43,24 +40,6 @@ def missing() -> list[str]:
         "golang-etcd-server-dev": CLIENT_SOURCES.is_dir(),
     }
     return [package for package in PACKAGES if not found[package]]
-
-
-def ensure_installed(load: bool = True) -> None:
-    """Install the packages if they are missing and this is root on Debian. Raises: RuntimeError.
-
-    load: those of the load generator, too.
-    """
-    wanted = [package for package in missing() if load or package == "etcd-server"]
-    if not wanted:
-        return
-    if os.geteuid() != 0 or shutil.which("apt-get") is None:
-        raise RuntimeError(f"etcd is not installed; as root: apt-get install {' '.join(wanted)}")
-    environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-    for command in (["update", "-q"], ["install", "-yq", "--no-install-recommends", *wanted]):
-        subprocess.run(["apt-get", *command], env=environment, stdout=subprocess.DEVNULL, check=True)
-    # Debian starts a member of its own on installation; it would disturb what is measured.
-    if shutil.which("systemctl"):
-        subprocess.run(["systemctl", "disable", "--now", "etcd"], stderr=subprocess.DEVNULL, check=False)
 
 
 def build_load_generator(source: Path = LOAD_SOURCE) -> Path:
@@ -85,14 +64,6 @@ def build_load_generator(source: Path = LOAD_SOURCE) -> Path:
 def version() -> str:
     first = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=True).stdout.splitlines()[0]
     return f"etcd {first.split()[-1]}"
-
-
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
 
 
 @dataclass
@@ -130,8 +101,7 @@ class Member:
 class EtcdCluster:
     """Three members on loopback. Use it with `with`; `ready_seconds` is spawn to first acknowledged put."""
 
-    def __init__(self, members: int = 3, load: bool = True) -> None:
-        ensure_installed(load)
+    def __init__(self, members: int = 3) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="etcd-bench-"))
         ports = free_ports(2 * members)
         clients, peers = ports[:members], ports[members:]

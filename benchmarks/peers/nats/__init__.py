@@ -6,29 +6,21 @@ do less work than the systems that they are compared with.
 
 from __future__ import annotations
 
-import os
 import shutil
-import socket
 import subprocess
 import tempfile
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
+from benchmarks.peers.ports import free_ports
+
+PROGRAM = "nats-server"
 SERVERS = 3
 READY_SECONDS_MAX = 20.0
 
 
-def program() -> str:
-    """Raises: RuntimeError."""
-    path = shutil.which("nats-server", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-    if path is None:
-        raise RuntimeError("NATS is not installed; as root: apt-get install nats-server")
-    return path
-
-
 def _version_number() -> str:
-    return subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout.split()[-1][1:]
+    return subprocess.run([PROGRAM, "--version"], capture_output=True, text=True, check=True).stdout.split()[-1][1:]
 
 
 def can_sync() -> bool:
@@ -39,16 +31,11 @@ def version() -> str:
     return f"NATS {_version_number()}{'' if can_sync() else ' (does not sync)'}"
 
 
-def _free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
 class NatsCluster:
     def __enter__(self) -> NatsCluster:
         self._processes: list[subprocess.Popen[bytes]] = []
         self.directory = Path(tempfile.mkdtemp(prefix="nats-bench-"))
-        ports = _free_ports(2 * SERVERS)
+        ports = free_ports(2 * SERVERS)
         self.urls = {f"n{number}": f"nats://127.0.0.1:{port}" for number, port in enumerate(ports[:SERVERS])}
         try:
             for number in range(SERVERS):
@@ -67,7 +54,7 @@ class NatsCluster:
             f'jetstream {{ store_dir: "{name}"{", sync_interval: always" if can_sync() else ""} }}\n'
             f'cluster {{ name: bench, listen: "127.0.0.1:{route_port}", routes: [{routes}] }}\n'
         )
-        self._processes.append(subprocess.Popen([program(), "-c", settings], cwd=self.directory))
+        self._processes.append(subprocess.Popen([PROGRAM, "-c", settings], cwd=self.directory))
 
     def _wait_for_leader(self) -> None:
         give_up = time.monotonic() + READY_SECONDS_MAX

@@ -1,7 +1,7 @@
 """Two job queues for Python: huey on SQLite and Celery on Redis. Both sync every write and have two worker processes.
 
-Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults. They need
-the packages that benchmarks/README.md names. `python -m peers.queues NAME ADDRESS` runs the workers.
+Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults.
+`python -m benchmarks.peers.queues NAME ADDRESS` runs the workers.
 """
 
 from __future__ import annotations
@@ -13,18 +13,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-from job_probe import probe
 
-from peers import redis
-
-WORKERS = 2
-PACKAGES = ("huey", "celery", "redis", "hiredis", "arq")
-BENCHMARKS = Path(__file__).resolve().parents[2]
+from benchmarks.job_probe import probe
+from benchmarks.loads import WORKERS
+from benchmarks.peers import redis
 
 
 class Application(NamedTuple):
@@ -68,7 +64,7 @@ class PeerQueue:
 
     def start_workers(self) -> None:
         with self._log.open("ab") as log:
-            self._workers = subprocess.Popen(self._command, cwd=BENCHMARKS, stdout=log, stderr=log, process_group=0)
+            self._workers = subprocess.Popen(self._command, stdout=log, stderr=log, process_group=0)
 
     def idle_pids(self) -> list[int]:
         assert self._workers is not None
@@ -105,7 +101,3 @@ def _storage(name: str, directory: Path) -> Iterator[str]:
     else:
         with redis.RedisServer() as server:
             yield str(server.socket)
-
-
-def versions() -> str:
-    return f"huey {version('huey')}, Celery {version('celery')}, arq {version('arq')}, {redis.version()}"

@@ -2,7 +2,7 @@
 
 import sys
 
-from peers.queues import APPLICATIONS
+from benchmarks.peers.queues import APPLICATIONS
 
 name, address = sys.argv[1:]
 APPLICATIONS[name](address).work()

@@ -1,4 +1,4 @@
-"""arq on Redis, for jobs that wait. `python -m peers.queues.arq_queue SOCKET` runs one worker process."""
+"""arq on Redis, for jobs that wait. `python -m benchmarks.peers.queues.arq_queue SOCKET` runs one worker process."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from contextlib import ExitStack, contextmanager
 from arq import create_pool
 from arq.connections import RedisSettings
 from arq.worker import run_worker
-from job_probe import OVERLAP, wait_and_probe
 
-from peers import redis
-from peers.queues import BENCHMARKS, WORKERS
+from benchmarks.job_probe import OVERLAP, wait_and_probe
+from benchmarks.loads import WORKERS
+from benchmarks.peers import redis
 
 POLL_S = 0.01
 """With its default of half a second, arq would stand idle most of the time."""
@@ -38,7 +38,7 @@ def draining(path: str, count: int) -> Iterator[None]:
     with redis.RedisServer() as server, ExitStack() as workers:
         asyncio.run(_fill(str(server.socket), path, count))
         for _ in range(WORKERS):
-            worker = subprocess.Popen([sys.executable, "-m", __name__, server.socket], cwd=BENCHMARKS)
+            worker = subprocess.Popen([sys.executable, "-m", __name__, server.socket])
             workers.enter_context(worker)
             workers.callback(worker.kill)
         yield

@@ -1,0 +1,280 @@
+"""Measure zcluster beside its peers. A whole run rewrites docs/performance.md, its chart and the README's headlines."""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import platform
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from benchmarks import isolation, peers, report, scorecard
+from benchmarks.common import facts, say, say_table, verdict
+from benchmarks.isolation import ROOT, Failed, TooSlow
+from benchmarks.scorecard import OWN, Experiment, Figures, Outcome, Results, Run, cell, middle
+
+LOGS = ROOT / "build" / "benchmarks"
+UNFINISHED = LOGS / "unfinished.json"
+"""What the last run for the page has measured so far."""
+MAIN = "targets"
+
+
+class Refused(Exception):
+    """The run cannot start. The message says what to do."""
+
+
+def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser("bin/benchmarks", description=__doc__)
+    systems = sorted({system for experiment in experiments.values() for system in experiment.systems})
+    add = parser.add_argument
+    add("--list", action="store_true", help="list the experiments and their systems")
+    add(
+        "--only", nargs="+", metavar="NAME", help=f"these scenarios or experiments; `{MAIN}`: those of the main targets"
+    )
+    add("--publish", action="store_true", help="with --only: replace these figures on the page, which then says so")
+    add("--resume", action="store_true", help="measure what the last run for the page lacks, and write the page")
+    add("--baseline", metavar="COMMIT", help="alternate with the zcluster of this commit, and list what became slower")
+    add("--minutes", type=float, default=float("inf"), help="start no experiment after this time")
+    add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems; does not write the page")
+    add("--rounds", type=int, help="this many rounds of every experiment; does not write the page")
+    add("--quick", action="store_true", help="one short round, to see that it works; does not write the page")
+    add("--json", type=Path, metavar="FILE", help="also write the figures of all rounds to FILE")
+    options = parser.parse_args()
+    if options.rounds is not None and options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    if options.json and not options.json.parent.is_dir():
+        parser.error(f"--json: there is no directory {options.json.parent}")
+    is_trial = options.quick or options.rounds or options.systems
+    if is_trial and (options.publish or options.resume):
+        parser.error(
+            "figures of --quick, --rounds and --systems do not go on the page; leave out --publish and --resume"
+        )
+    options.publish = not is_trial and (options.publish or options.resume or not options.only)
+    return options
+
+
+def choose(experiments: dict[str, Experiment], options: argparse.Namespace) -> dict[str, Experiment]:
+    """Return the experiments, systems and rounds that the options ask for. Raises: Refused."""
+    names = {name: {name, name.partition(".")[0], MAIN if each.is_main else name} for name, each in experiments.items()}
+    if unknown := set(options.only or ()).difference(*names.values()):
+        raise Refused(f"no scenario or experiment is named {min(unknown)!r}; --list shows them")
+    chosen = {}
+    for name, each in experiments.items():
+        systems = [system for system in each.systems if system in (options.systems or each.systems)]
+        if systems and (not options.only or names[name].intersection(options.only)):
+            chosen[name] = each._replace(
+                systems=systems, rounds=options.rounds or (1 if options.quick else each.rounds)
+            )
+    if not chosen:
+        raise Refused("these experiments have none of these systems; --list shows them")
+    return chosen
+
+
+def git(*arguments: str) -> str:
+    """Return the output of a git command, or nothing if it fails."""
+    try:
+        return subprocess.check_output(["git", "-C", ROOT, *arguments], text=True, stderr=subprocess.DEVNULL).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+
+
+def describe_run(quick: bool) -> Run:
+    known = facts()
+    is_modified = git("status", "--porcelain", "zcluster")
+    return Run(
+        started=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
+        commit=git("rev-parse", "--short=8", "HEAD") or "unknown",
+        source="" if is_modified else git("rev-parse", "HEAD:zcluster"),
+        machine=f"{known['cores']} cores of {known['cpu']}, Linux {known['kernel']}, {known['file_system']}",
+        python=platform.python_version(),
+        peers=peers.versions(),
+        quick=quick,
+    )
+
+
+def resume(run: Run) -> tuple[Run, Results]:
+    """Return the last run for the page, and its results. Raises: Refused."""
+    earlier = report.load(UNFINISHED) if UNFINISHED.exists() else {}
+    if not earlier:
+        raise Refused("this checkout has no unfinished run; leave out --resume")
+    last = report.usual_run(earlier)
+    if not run.source or msgspec.structs.replace(last, started=run.started, commit=run.commit) != run:
+        raise Refused(
+            "the last run had another zcluster, machine, Python or peer, or zcluster/ has uncommitted changes; "
+            "start a whole run, or use --only NAME --publish"
+        )
+    return last, earlier
+
+
+def extract(commit: str, directory: Path) -> Path:
+    """Write the package of a commit to `directory`. Raises: Refused."""
+    tree = git("rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}")
+    if not tree:
+        raise Refused(f"--baseline: this clone has no commit {commit!r}; `git log --oneline` lists them")
+    directory.mkdir()
+    git("archive", f"--output={directory}.tar", tree, "zcluster")
+    if subprocess.run(["tar", "-xf", f"{directory}.tar", "-C", directory], capture_output=True, check=False).returncode:
+        raise Refused(f"--baseline: commit {commit!r} has no package zcluster")
+    return directory
+
+
+@dataclass
+class Runner:
+    """Runs experiments with this checkout and, if there is one, with the checkout `baseline`."""
+
+    run: Run
+    inputs: Path
+    baseline: Path | None
+    began: float = field(default_factory=time.monotonic)
+
+    @property
+    def clock(self) -> str:
+        return "{}:{:02}".format(*divmod(int(time.monotonic() - self.began), 60))
+
+    def alternate(self, name: str, experiment: Experiment) -> tuple[Outcome, Outcome]:
+        """Return the outcomes of this checkout and of the baseline. The order is reversed in every other round."""
+        outcomes = {ROOT: Outcome(self.run), self.baseline: Outcome(self.run)}
+        turns = [
+            (system, checkout)
+            for system in experiment.systems
+            for checkout in outcomes
+            if checkout == ROOT or (checkout and system.startswith(OWN))
+        ]
+        for number in range(experiment.rounds):
+            for system, checkout in reversed(turns) if number % 2 else turns:
+                outcome = outcomes[checkout]
+                if system in outcome.failures or (number and system in experiment.once):
+                    continue
+                show_progress(f"{self.clock} round {number + 1}/{experiment.rounds}: {system}")
+                try:
+                    for title, value in self._measure(name, experiment, system, checkout).items():
+                        outcome.measured.setdefault(title, {}).setdefault(system, []).append(value)
+                except Failed as error:
+                    outcome.failures[system] = str(error)
+                    for by_system in outcome.measured.values():
+                        by_system.pop(system, None)
+                finally:
+                    show_progress("")
+        return outcomes[ROOT], outcomes[self.baseline]
+
+    def _measure(self, name: str, experiment: Experiment, system: str, checkout: Path) -> Figures:
+        """Try twice, because a port may have been taken. Raises: Failed."""
+        scenario, _, part = name.partition(".")
+        scale = scorecard.QUICK_SCALE if self.run.quick else 1
+        arguments = ["-P", "-m", f"benchmarks.{scenario}", part, system, str(scale)]
+        log = LOGS / f"{name}.{system}{'' if checkout == ROOT else '.baseline'}.log"
+        try:
+            return isolation.measure(arguments, experiment.limit_s, checkout, self.inputs, log)
+        except Failed as error:
+            if isinstance(error, TooSlow) or checkout != ROOT:
+                raise
+            show_progress("")
+            say(f"  {system} failed, and gets one more try: {error} (see {log.rename(log.with_suffix('.first.log'))})")
+        return isolation.measure(arguments, experiment.limit_s, checkout, self.inputs, log)
+
+
+def show_progress(text: str) -> None:
+    if sys.stderr.isatty():
+        print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
+
+
+def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> None:
+    columns = [
+        (f"{system}{suffix}", system, measured)
+        for system in experiment.systems
+        for suffix, measured in (("", outcome.measured), (", baseline", baseline.measured))
+        if any(system in by_system for by_system in measured.values())
+    ]
+    rows = [
+        [title, *(cell(middle(measured, title, system)) for _, system, measured in columns)]
+        for title in outcome.measured | baseline.measured
+    ]
+    say_table([["", *(heading for heading, _, _ in columns)], *rows])
+    for target in experiment.targets:
+        if found := scorecard.score(target, outcome.measured):
+            reference = f" x {target.reference[1]}" if target.reference else ""
+            judged = verdict(found.reached, target.bound, target.at_most)
+            mark = "*" if target.main else "-"
+            say(f"  {mark} {target.name}: {target.figure[1]} {found.reached:,.2f}{reference}, {judged}")
+    say(*(f"  FAILED: {system}: {reason} (see {LOGS})" for system, reason in outcome.failures.items()))
+    say(*(f"  the baseline cannot run {system}: {reason}" for system, reason in baseline.failures.items()), "")
+
+
+def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, options: argparse.Namespace) -> None:
+    """Add the outcomes to `results`."""
+    slower, uncompared = [], []
+    for number, (name, experiment) in enumerate(chosen.items(), 1):
+        if time.monotonic() - runner.began > options.minutes * 60:
+            say(f"The time is up, and {len(chosen) - number + 1} experiments were not started.")
+            break
+        say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
+        results[name], baseline = runner.alternate(name, experiment)
+        if options.publish:
+            report.write_files({UNFINISHED: report.encode(results)})
+        say_outcome(experiment, results[name], baseline)
+        slower += [f"  {name}: {line}" for line in scorecard.slower(results[name].measured, baseline.measured)]
+        uncompared += [f"{name} ({system})" for system in baseline.failures]
+    if runner.baseline:
+        say(f"Slower than {options.baseline}:", *(slower or ["  nothing"]))
+        say(*([f"Not compared, because the baseline failed: {', '.join(uncompared)}"] if uncompared else []))
+
+
+def lacking(experiments: dict[str, Experiment], results: Results) -> dict[str, Experiment]:
+    return {name: each for name, each in experiments.items() if name not in results or results[name].failures}
+
+
+def main() -> int:
+    experiments = scorecard.all_experiments()
+    options = parse(experiments)
+    chosen = choose(experiments, options)
+    if options.list:
+        say(*(f"{name:<24}{' '.join(each.systems)}" for name, each in chosen.items()))
+        return 0
+    run, results = describe_run(options.quick), {}
+    if options.resume:
+        run, results = resume(run)
+        chosen = chosen if options.only else lacking(chosen, results)
+    elif options.publish and options.only:
+        results = report.load()
+    systems = {system for each in chosen.values() for system in each.systems}
+    if packages := peers.missing(systems):
+        raise Refused(f"some peers are missing. As root on Debian or Ubuntu: apt-get install {' '.join(packages)}")
+    LOGS.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="zcb-") as scratch:
+        baseline = None if options.baseline is None else extract(options.baseline, Path(scratch, "baseline"))
+        say(f"Commit {run.commit}; {run.machine}; Python {run.python}; load {facts()['load_average']}", run.peers, "")
+        peers.build(systems)
+        for checkout in filter(None, (ROOT, baseline)):
+            compileall.compile_dir(checkout / "zcluster", quiet=2)
+        runner = Runner(run, Path(scratch), baseline)
+        run_all(runner, chosen, results, options)
+    if options.json:
+        report.write_files({options.json: report.encode(results)})
+    if options.publish and results:
+        report.publish(results)
+        say(f"Wrote {report.PAGE}, its chart and the README's headlines.")
+    if missing := lacking(chosen, results):
+        say(f"INCOMPLETE: {', '.join(missing)}. {'--resume' if options.publish else '--only'} measures them again.")
+    say(f"[{runner.clock}] done")
+    return 1 if missing else 0
+
+
+if __name__ == "__main__":
+    for stop_signal in isolation.STOP_SIGNALS:
+        if signal.getsignal(stop_signal) != signal.SIG_IGN:  # as under nohup
+            signal.signal(stop_signal, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except Refused as refusal:
+        print(f"bin/benchmarks: {refusal}", file=sys.stderr)
+        sys.exit(2)
+    except KeyboardInterrupt:
+        print("\nbin/benchmarks: interrupted; --resume continues a run for the page", file=sys.stderr)
+        sys.exit(130)

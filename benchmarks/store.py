@@ -1,0 +1,148 @@
+"""Durable puts and linearizable gets, beside etcd and Redis.
+
+All systems sync every write, and get values of 256 B for 10,000 random keys. etcd's load comes from a compiled
+generator with eight connections to the leader, its fastest setup here. Redis is one server on a Unix socket: many
+callers are its own redis-benchmark, and one caller is redis-py. zcluster's one caller is its blocking client, and
+many callers are coroutines in one process.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from benchmarks import loads
+from benchmarks.loads import FIVE_NODES, SEVEN_NODES, own_cluster
+from benchmarks.peers import etcd, redis
+from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, REDIS, Experiment, Figures, beside, measure_one
+from zcluster.bench.loops import Result
+from zcluster.bench.workload import KvWork
+
+WORK = KvWork(value_size=256, key_space=10_000)
+CALLERS = (1, 64, 256, 1_000)
+REDIS_PUTS_PER_S = 40_000
+"""Its generator takes a number of operations, not a time."""
+LARGE_BYTES, LARGE_KEYS = 64 << 10, 3_815  # 250 MB
+
+
+def _titles(form: str) -> dict[int, str]:
+    return {callers: form.format("one caller" if callers == 1 else f"{callers:,} callers") for callers in CALLERS}
+
+
+PUTS, GETS = _titles("puts per second, {}"), _titles("gets per second, {}")
+PUT_TIME, GET_TIME = _titles("time of a put, {}, µs"), _titles("time of a get, {}, µs")
+MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
+LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
+LARGE_MEMORY = "peak memory of a replica under those puts, with 250 MB of state, MB"
+
+
+def keys() -> Iterator[str]:
+    return itertools.cycle([key for key, _ in itertools.islice(WORK.plan(), WORK.key_space)])
+
+
+def own_load(client: Any, is_get: bool, callers: int, seconds: float) -> Result:
+    kv, following, value = client.kv if callers == 1 else client.aio.kv, keys().__next__, WORK.value()
+    put, get = kv.put, kv.get
+    call = (lambda: get(following())) if is_get else (lambda: put(following(), value))
+    return loads.one_caller(call, seconds) if callers == 1 else loads.many_callers(call, callers, seconds)
+
+
+def own_figures(
+    system: str, is_get: bool, all_callers: tuple[int, ...], seconds: float
+) -> Iterator[tuple[float, float]]:
+    """Yield the calls per second and their median time in microseconds, for each number of callers."""
+    with own_cluster(system, workers=1) as (_, client):
+        loads.fill(client, set(itertools.islice(keys(), WORK.key_space)), WORK.value())
+        for callers in all_callers:
+            result = own_load(client, is_get, callers, seconds)
+            yield result.throughput_per_s, result.latency.p50
+
+
+def etcd_figures(is_get: bool, all_callers: tuple[int, ...], seconds: float) -> Iterator[tuple[float, float]]:
+    flags = {"value_size": WORK.value_size, "key_space": WORK.key_space, "target_leader": "true"}
+    with etcd.EtcdCluster() as cluster:
+        if is_get:
+            cluster.run_load(callers=256, duration=f"{3 * seconds}s", warmup="0s", **flags)
+        for callers in all_callers:
+            times = {"duration": f"{seconds}s", "warmup": f"{seconds / 4}s"}
+            found = cluster.run_load(callers=callers, read_ratio=int(is_get), **times, **flags)
+            if found["errors"]:
+                raise RuntimeError(f"{found['errors']} calls of etcd failed")
+            yield found["throughput_per_s"], found["latency_us"]["p50"]
+
+
+def redis_figures(all_callers: tuple[int, ...], seconds: float) -> Iterator[tuple[float, float]]:
+    with redis.RedisServer() as server:
+        for callers in all_callers:
+            if callers == 1:
+                following, value, put = keys().__next__, WORK.value(), server.client().set
+                result = loads.one_caller(lambda: put(following(), value), seconds)  # noqa: B023
+                yield result.throughput_per_s, result.latency.p50
+            else:
+                yield server.run_puts(callers, int(REDIS_PUTS_PER_S * seconds), WORK.value_size, WORK.key_space)
+
+
+def measure(system: str, all_callers: tuple[int, ...], seconds: float, is_get: bool = False) -> Figures:
+    if system == ETCD:
+        found = etcd_figures(is_get, all_callers, seconds)
+    elif system == REDIS:
+        found = redis_figures(all_callers, seconds)
+    else:
+        found = own_figures(system, is_get, all_callers, seconds)
+    rates, times = (GETS, GET_TIME) if is_get else (PUTS, PUT_TIME)
+    figures: Figures = {}
+    for callers, (per_s, time_us) in zip(all_callers, found, strict=True):
+        figures |= {rates[callers]: per_s, times[callers]: time_us}
+    return figures
+
+
+def large_values(system: str, scale: float) -> Figures:
+    names = itertools.cycle([f"key/{number}" for number in range(LARGE_KEYS)])
+    medium, large = os.urandom(4 << 10), os.urandom(LARGE_BYTES)
+    with own_cluster(system) as (cluster, client):
+        kv = client.aio.kv
+        medium_puts = loads.many_callers(lambda: kv.put(next(names), medium, timeout=60), 64, 2 * scale)
+        large_puts = loads.many_callers(lambda: kv.put(next(names), large, timeout=60), 64, 6 * scale)
+        return {
+            MEDIUM_PUTS: medium_puts.throughput_per_s,
+            LARGE_PUTS: large_puts.throughput_per_s,
+            LARGE_MEMORY: loads.memory_mb(loads.replica_pids(cluster)),
+        }
+
+
+EXPERIMENTS = {
+    "one": Experiment(
+        lambda system, scale: measure(system, (1,), 1.6 * scale),
+        (OWN, ETCD, ONE_NODE, REDIS, PAXOS),
+        rounds=5,
+        targets=[beside(PUT_TIME[1], ETCD, 0.75, main=True), beside(PUT_TIME[1], REDIS, 1.1, ONE_NODE, main=True)],
+    ),
+    "many": Experiment(
+        lambda system, scale: measure(system, (256,), 5 * scale),
+        (OWN, ETCD, REDIS, ONE_NODE, PAXOS, FIVE_NODES, SEVEN_NODES),
+        once=(FIVE_NODES, SEVEN_NODES),
+        targets=[
+            beside(PUTS[256], ETCD, 8, main=True),
+            beside(PUTS[256], REDIS, 1.1, main=True),
+            beside(PUTS[256], REDIS, 2, ONE_NODE, main=True),
+            beside(PUTS[256], OWN, 0.85, PAXOS),
+            beside(PUTS[256], OWN, 0.8, FIVE_NODES),
+            beside(PUTS[256], OWN, 0.72, SEVEN_NODES),
+        ],
+    ),
+    "callers": Experiment(
+        lambda system, scale: measure(system, (64, 1_000), 1.5 * scale), (OWN, ETCD, REDIS, ONE_NODE), rounds=2
+    ),
+    "gets": Experiment(
+        lambda system, scale: measure(system, CALLERS, scale, is_get=True),
+        (OWN, ETCD, ONE_NODE),
+        rounds=2,
+        targets=[beside(GETS[256], ETCD, 10)],
+    ),
+    "values": Experiment(large_values, (OWN, ONE_NODE), rounds=1),
+}
+
+if __name__ == "__main__":
+    measure_one(EXPERIMENTS)

@@ -1,0 +1,119 @@
+"""The page of measurements says where each figure is from, and a baseline shows what became slower."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks import report, store, tasks
+from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Outcome, Results, Run, all_experiments, slower
+
+RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
+PUTS, PUT_TIME = store.PUTS[256], store.PUT_TIME[1]
+
+
+@pytest.fixture
+def results() -> Results:
+    return {
+        "store.one": Outcome(RUN, {PUT_TIME: {OWN: [700.0], ETCD: [1_000.0], ONE_NODE: [600.0], REDIS: [400.0]}}),
+        "store.many": Outcome(RUN, {PUTS: {OWN: [1.0, 41_234.0, 90_000.0], ETCD: [5_000.0] * 3}}, {REDIS: "crashed"}),
+        "tasks.submits": Outcome(RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}}),
+    }
+
+
+@pytest.fixture
+def pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A directory with copies of the published files, which `report` writes instead of them."""
+    for name in ("RESULTS", "PAGE", "PICTURE", "README"):
+        original = getattr(report, name)
+        (tmp_path / original.name).write_bytes(original.read_bytes())
+        monkeypatch.setattr(report, name, tmp_path / original.name)
+    return tmp_path
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+def test_every_experiment_has_a_table_on_the_page() -> None:
+    blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
+    assert blocks == {"run", "targets", *report.TABLES}
+    shown = {name for table in report.TABLES.values() for name in report.named_by(table.sources)}
+    assert shown == set(all_experiments())
+
+
+def test_main_targets_have_three_rounds_of_both_sides() -> None:
+    for experiment in all_experiments().values():
+        for target in (each for each in experiment.targets if each.main):
+            systems = {system for _, system in filter(None, (target.figure, target.reference))}
+            assert experiment.rounds >= 3 and systems <= set(experiment.systems) - set(experiment.once)
+
+
+def test_chart_is_that_of_the_stored_results() -> None:
+    assert report.PICTURE.read_text() == report.picture(report.load()), "run: python -m benchmarks.report"
+
+
+def test_targets_compare_medians_in_the_right_direction(results: Results) -> None:
+    rows = report.block("targets", results).splitlines()
+    assert f"| {PUT_TIME} (3 nodes) | 700 | etcd: 1,000 | 0.70 × | ≤ 0.75 × | met |" in rows
+    assert f"| {PUT_TIME} (1 node) | 600 | Redis: 400 | 1.50 × | ≤ 1.1 × | **missed** |" in rows
+    assert f"| {PUTS} (3 nodes) | 41,234 | etcd: 5,000 | 8.25 × | ≥ 8 × | met |" in rows
+    assert f"| {PUTS} (3 nodes) |  |  |  | ≥ 1.1 × | not measured |" in rows
+
+
+def test_page_names_its_run_once_and_says_what_is_missing(results: Results, pages: Path) -> None:
+    report.publish(results)
+
+    page = report.PAGE.read_text()
+    assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine, "another run")] == [1, 1, 1, 0]
+    assert "Experiment store.many failed for Redis." in page and "Experiment jobs.one was not measured." in page
+    assert "41,000 writes per second" in report.README.read_text()
+    assert len(ElementTree.parse(report.PICTURE).findall("{*}polyline")) == 2
+    assert report.load(report.RESULTS) == results
+
+
+def test_figures_of_another_run_are_marked_and_stay_out_of_the_headlines(results: Results) -> None:
+    assert "150 µs" in report.block("headlines", results)
+    results["tasks.submits"].run = replace(RUN, started="2032-01-01 00:00:00 UTC", source="")
+
+    remark = "tasks.submits is from another run: 2032-01-01 00:00:00 UTC, commit `1234abcd` with uncommitted changes"
+    assert [name for name in ("targets", *report.TABLES) if remark in report.block(name, results)] == [
+        "targets",
+        "tasks",
+    ]
+    assert "150 µs" not in report.block("headlines", results)
+
+
+def test_quick_results_are_not_published(results: Results, pages: Path) -> None:
+    before = contents(pages)
+    results["store.one"].run = replace(RUN, quick=True)
+    with pytest.raises(ValueError, match="quick"):
+        report.publish(results)
+    assert contents(pages) == before
+
+
+def test_no_file_changes_if_one_cannot_be_written(pages: Path) -> None:
+    before = contents(pages)
+    with pytest.raises(FileNotFoundError):
+        report.write_files({report.PAGE: "new", pages / "missing" / "chart": "new"})
+    assert contents(pages) == before
+
+
+@pytest.mark.parametrize(
+    ("title", "now", "before", "is_slower"),
+    [
+        (PUTS, [70, 80, 85], [90, 100, 110], True),
+        (PUTS, [90, 100, 110], [70, 80, 85], False),
+        (PUTS, [70, 80, 95], [90, 100, 110], False),  # the rounds overlap
+        (PUT_TIME, [90, 100, 110], [70, 80, 85], True),
+        (PUT_TIME, [104, 105, 106], [99, 100, 101], False),  # too little
+        (PUT_TIME, [None], [100], True),
+        (PUT_TIME, [0], [0], False),
+    ],
+)
+def test_slower_means_clearly_worse(title: str, now: list[float], before: list[float], is_slower: bool) -> None:
+    baseline = {title: {OWN: before, ONE_NODE: before}}
+    assert len(list(slower({title: {OWN: now}}, baseline))) == is_slower
