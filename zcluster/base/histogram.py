@@ -37,5 +37,11 @@ class Histogram:
         self.counts[bisect_left(self.ends, duration)] += times
         self.sum += duration * times
 
+    def add_each(self, durations: Sequence[Nanoseconds]) -> None:
+        counts, ends = self.counts, self.ends
+        for duration in durations:
+            counts[bisect_left(ends, duration)] += 1
+        self.sum += sum(durations)
+
     def describe(self) -> dict[str, Any]:
         return {"bounds_ms": self._bounds_ms, "counts": self.counts, "sum_ns": self.sum}

@@ -41,10 +41,10 @@ class Accounts:
         """Return a function's display name, or an empty string if only an earlier router knew it."""
         return self._names.get(function, "")
 
-    def add(self, function: bytes, duration: Nanoseconds) -> None:
-        """Count one run."""
-        self._times.add(duration)
-        self.add_all(self.name_of(function), 1, duration)
+    def add(self, function: bytes, *durations: Nanoseconds) -> None:
+        """Count a run for each duration."""
+        self._times.add_each(durations)
+        self.add_all(self.name_of(function), len(durations), sum(durations))
 
     def add_all(self, function: str, runs: int, duration: Nanoseconds) -> None:
         """Count several runs of which only the total duration is known."""

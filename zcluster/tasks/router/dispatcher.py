@@ -15,13 +15,14 @@ Sockets, the evidence that a process is dead or stopped, and the workers' runnin
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from itertools import chain
 from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks import protocol as p
-from zcluster.tasks.protocol import ANSWERED, LOANED, LOST, NO_RERUN, RESUBMITTED, RETURNED, Buffers, TaskId
+from zcluster.tasks.protocol import ANSWERED, CHUNK, LOANED, LOST, NO_RERUN, RESUBMITTED, RETURNED, Buffers, TaskId
 from zcluster.tasks.router.accounts import Accounts
 from zcluster.tasks.router.actions import Actions, ToWorker
 from zcluster.tasks.router.definitions import DefinitionCache
@@ -47,6 +48,8 @@ from zcluster.tasks.router.worker_death import judge_process_death, judge_worker
 
 CANCELLED_BY_OPERATOR: Final = b"the task was cancelled from outside its program"
 LOST_IN_RESTART: Final = b"the router was restarted; the task may have run, and must not run again"
+_KEPT_FLAGS: Final = ~(RESUBMITTED | LOANED)
+"""The other flags describe one submission, not the task."""
 
 
 class Dispatcher:
@@ -184,13 +187,15 @@ class Dispatcher:
         tasks, queue = client.tasks, self.queue
         definitions, contexts = self.cache.definitions, self.cache.contexts
         new = 0
+        arrivals: list[Task] = []
         for submission, own_buffers in zip(submissions, buffers, strict=False):
             number, function, flags = submission.number, submission.function, submission.flags
-            new += not flags & RESUBMITTED
+            if not flags & RESUBMITTED:
+                new += 1
             if number in tasks:
                 continue
             context = contexts.get(submission.context)
-            task_id, own_flags = TaskId(client_id, number), flags & ~(RESUBMITTED | LOANED)
+            task_id, own_flags = TaskId(client_id, number), flags & _KEPT_FLAGS
             task = tasks[number] = Task(
                 task_id, client, function, context, submission.arguments, own_flags, own_buffers
             )
@@ -203,7 +208,8 @@ class Dispatcher:
             elif flags & p.AHEAD:
                 queue.put_back([task])
             else:
-                queue.append(task)
+                arrivals.append(task)
+        queue.extend(arrivals)
         self._grants.submitted(client, new, len(self.clients))
 
     def _resubmit(self, task: Task) -> None:
@@ -356,15 +362,27 @@ class Dispatcher:
                 self._out.mark_client(client)
             elif self._clean_at < NEVER:
                 self.recovery.keep_output(piece.client, piece.output)
-        for result, own_buffers in zip(done.results, buffers, strict=False):
-            answered, status = bool(result.status & ANSWERED), result.status & ~ANSWERED
+        self._take_results(worker, done.results, buffers, now)
+        for reply in done.recalled:
+            self._recalled(worker, reply, now)
+        worker.silent = worker.leaving
+        self.placement.update(worker)
+
+    def _take_results(
+        self, worker: Worker, results: list[p.RunResult], buffers: Iterable[Buffers], now: Nanoseconds
+    ) -> None:
+        runs: defaultdict[tuple[bytes, int], list[Nanoseconds]] = defaultdict(list)  # by function and CHUNK flag
+        for result, own_buffers in zip(results, buffers, strict=False):
+            status = result.status
+            answered = status & ANSWERED != 0
+            if answered:
+                status -= ANSWERED
             task = worker.assigned.pop(result.id, None)
             if task is not None:
                 worker.done += 1
                 worker.work_ns -= task.expected_ns
                 if task.function:
-                    self._durations.measure(task, result.duration_ns)
-                    self.accounts.add(task.function, result.duration_ns)
+                    runs[task.function, task.flags & CHUNK].append(result.duration_ns)
             if task is None or task.state is ABANDONED:
                 if task is not None:
                     task.move(DROPPED)
@@ -375,10 +393,9 @@ class Dispatcher:
                 self._out.finish(task, status, result.payload, own_buffers, answered)
             else:
                 self._failed(task, status, result.payload, own_buffers, worker.name, now)
-        for reply in done.recalled:
-            self._recalled(worker, reply, now)
-        worker.silent = worker.leaving
-        self.placement.update(worker)
+        for (function, chunk_flag), durations in runs.items():
+            self._durations.measure(function, bool(chunk_flag), durations)
+            self.accounts.add(function, *durations)
 
     def _failed(self, task: Task, status: int, payload: bytes, buffers: Buffers, worker: str, now: Nanoseconds) -> None:
         """Run a failed task again if it may, or else finish it."""

@@ -50,11 +50,14 @@ class Outgoing:
             client.out.results.append(Result(number, status, payload, len(buffers)))
             client.out.buffers += buffers
         self.done_total += 1
-        self.failed_total += status != RETURNED
-        if not defer:
-            self.mark_client(client)
-        elif not client.dirty:
+        if status != RETURNED:
+            self.failed_total += 1
+        if client.dirty:
+            return
+        if defer:
             self._deferred[client.id] = client
+        else:
+            self.mark_client(client)
 
     def finish_unknown(self, task: Task) -> None:
         """Fail a task whose function or context was never sent, or was forgotten too early."""

@@ -33,15 +33,15 @@ class Durations:
     def expected(self, task: Task) -> Nanoseconds:
         return (self._chunks if task.flags & CHUNK else self._calls).get(task.function, self.SHORT_NS)
 
-    def measure(self, task: Task, duration_ns: Nanoseconds) -> None:
-        averages = self._chunks if task.flags & CHUNK else self._calls
-        before = averages.get(task.function)
-        if before is None:
-            if len(averages) >= self.FUNCTIONS_MAX:
-                averages.clear()
-            averages[task.function] = duration_ns
-        else:
-            averages[task.function] = before + (duration_ns - before >> 3)
+    def measure(self, function: bytes, are_chunks: bool, durations: list[Nanoseconds]) -> None:
+        """Take in one or more runs of a function, the oldest first."""
+        averages = self._chunks if are_chunks else self._calls
+        if function not in averages and len(averages) >= self.FUNCTIONS_MAX:
+            averages.clear()
+        average = averages.get(function, durations[0])
+        for duration_ns in durations:
+            average += duration_ns - average >> 3
+        averages[function] = average
 
     def forget(self, function: bytes) -> None:
         self._calls.pop(function, None)
@@ -70,7 +70,7 @@ class Placement:
     """
 
     PREFETCH_NS: Final = 2 * MS
-    PREFETCH_MAX: Final = 128
+    PREFETCH_MAX: Final = 512
     STUCK_NS: Final = 5 * MS
     """A prefetching worker that sends nothing for this long is running a task that is longer than expected."""
     RUNNERS_SEARCHED_MAX: Final = 16

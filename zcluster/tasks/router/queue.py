@@ -65,10 +65,15 @@ class Queue:
             insort(self._priorities, priority)
         return line
 
-    def append(self, task: Task) -> None:
-        task.move(QUEUED)
-        self._line(task).append(task)
-        self.queued += 1
+    def extend(self, tasks: list[Task]) -> None:
+        """Queue tasks at the ends of their lines."""
+        context = None
+        for task in tasks:
+            if task.context is not context:
+                context, line = task.context, self._line(task)
+            task.move(QUEUED)
+            line.append(task)
+        self.queued += len(tasks)
 
     def put_back(self, tasks: list[Task]) -> None:
         """Queue tasks at the front of their lines, keeping their order."""

@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from enum import IntEnum, auto
 from typing import Final
 
+import msgspec
+
 from zcluster.base.types import Nanoseconds
 from zcluster.tasks.protocol import NO_RERUN, Buffers, Context, TaskId
 from zcluster.tasks.router.actions import ToClient, ToWorker
@@ -58,8 +60,8 @@ class Cancel(IntEnum):
     BY_OPERATOR = 3  # requested with `queries.CancelTask`: the client gets the status ENDED
 
 
-class Task:
-    """An unfinished task.
+class Task(msgspec.Struct, eq=False, gc=False):
+    """An unfinished task. Its last `move` ends the reference cycles with its client and worker.
 
     Attributes:
         client: None in the states WITHOUT_CLIENT.
@@ -67,55 +69,24 @@ class Task:
         context: None if the task is known only from a worker's report.
     """
 
-    __slots__ = (
-        "arguments",
-        "attempt",
-        "backoff_ns",
-        "buffers",
-        "cancel",
-        "client",
-        "context",
-        "deaths",
-        "expected_ns",
-        "flags",
-        "function",
-        "id",
-        "label",
-        "lender",
-        "retried",
-        "start_reported",
-        "state",
-        "worker",
-    )
-
-    def __init__(
-        self,
-        task_id: TaskId,
-        client: Client | None = None,
-        function: bytes = b"",
-        context: Context | None = None,
-        arguments: bytes = b"",
-        flags: int = 0,
-        buffers: Buffers = None,
-    ) -> None:
-        self.id = task_id
-        self.state = NEW
-        self.client = client
-        self.worker: Worker | None = None
-        self.function = function
-        self.context = context
-        self.arguments = arguments
-        self.flags = flags
-        self.buffers = buffers
-        self.cancel = _NOT_CANCELLED
-        self.expected_ns = 0  # its part of `Worker.work_ns`
-        self.attempt = 1
-        self.deaths = 0  # processes that died while they ran it
-        self.retried = 0
-        self.backoff_ns = 0  # pause before its next run
-        self.label = 0  # the id that users see; see `Dispatcher.label`
-        self.start_reported = False  # the client has been told that it runs
-        self.lender = ""  # name of the worker that may have received it under a loan
+    id: TaskId
+    client: Client | None = None
+    function: bytes = b""
+    context: Context | None = None
+    arguments: bytes = b""
+    flags: int = 0
+    buffers: Buffers = None
+    state: State = NEW
+    worker: Worker | None = None
+    cancel: Cancel = Cancel.NONE
+    expected_ns: Nanoseconds = 0  # its part of `Worker.work_ns`
+    attempt: int = 1
+    deaths: int = 0  # processes that died while they ran it
+    retried: int = 0
+    backoff_ns: Nanoseconds = 0  # pause before its next run
+    label: int = 0  # the id that users see; see `Dispatcher.label`
+    start_reported: bool = False  # the client has been told that it runs
+    lender: str = ""  # name of the worker that may have received it under a loan
 
     def move(self, state: State, worker: Worker | None = None) -> None:
         """Change the state. `worker` is required for the states WITH_WORKER. The caller updates the containers."""
@@ -124,6 +95,9 @@ class Task:
         if state in WITHOUT_CLIENT and self.client is not None:
             del self.client.tasks[self.id.number]
             self.client, self.arguments, self.buffers = None, b"", None
+
+    def __repr__(self) -> str:  # the arguments may hold secrets
+        return f"<Task {self.id} {self.state.name}>"
 
     def retry(self) -> bool:
         """Use up one retry and set the backoff. Return False if none is left, or the task must not run again."""
@@ -136,9 +110,6 @@ class Task:
         self.retried += 1
         self.attempt = max(self.attempt, self.retried + 1)
         return True
-
-
-_NOT_CANCELLED: Final = Cancel.NONE  # looking up a member on its class is slow before Python 3.12
 
 
 class Client:

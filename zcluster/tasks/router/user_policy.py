@@ -22,13 +22,14 @@ from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
 from zcluster.tasks.router.dispatcher import Dispatcher
-from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.task import Task, Worker
 from zcluster.text.escaping import escape
 from zcluster.transport.reactor import Reactor
 
 ANSWER_S: Final = 5
 REPORT_NS: Final = 60 * SECOND
+WAITING_MAX: Final = 128
+"""The queue waits while the chosen worker holds this many tasks."""
 
 
 class UserPolicy:
@@ -61,7 +62,7 @@ class UserPolicy:
             return None
         worker, workers = self._chosen, self._dispatcher.workers
         if worker is not None and task is self._task and not worker.silent:
-            if len(worker.assigned) >= Placement.PREFETCH_MAX:
+            if len(worker.assigned) >= WAITING_MAX:
                 return None
             self._chosen = self._task = None
             self._last_functions[worker.name] = self._name(task)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -10,7 +10,7 @@ import msgspec
 from zcluster.base.types import Nanoseconds
 from zcluster.tasks import protocol as p
 
-BATCH_MAX: Final = 64
+BATCH_MAX: Final = 256
 BATCH_BYTES: Final = 48 << 10
 TASK_OVERHEAD_BYTES: Final = 100
 """Approximate size of a task in a message, without its arguments."""
@@ -32,7 +32,7 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self.tasks: OrderedDict[p.TaskId, Task] = OrderedDict()
+        self.tasks: dict[p.TaskId, Task] = {}
         self.definitions: dict[bytes, p.Definition] = {}
         self.contexts: dict[bytes, p.Context] = {}
         self.timed_contexts: set[bytes] = set()
@@ -68,10 +68,16 @@ class Inbox:
 
     def put_back(self, tasks: list[Task]) -> None:
         """Put tasks at the front, keeping their order."""
-        for task in reversed(tasks):
-            task_id = task.assignment.id
-            self.tasks[task_id] = task
-            self.tasks.move_to_end(task_id, last=False)
+        if tasks:
+            self.tasks = {task.assignment.id: task for task in (*tasks, *self.tasks.values())}
+
+    def remove_batch(self, batch: list[Task]) -> None:
+        """Remove the tasks that `next_batch` has returned."""
+        if len(batch) == len(self.tasks):
+            self.tasks.clear()
+        else:
+            for task in batch:
+                del self.tasks[task.assignment.id]
 
     def next_batch(self, program: bytes) -> list[Task]:
         """Return the tasks at the front that can go to the program's runner in one message, without removing them.
@@ -79,16 +85,18 @@ class Inbox:
         A task that has buffers or must not run twice travels alone.
         """
         batch: list[Task] = []
-        size = 0
-        for task in self.tasks.values():
+        size, checked_context = 0, None
+        for task in islice(self.tasks.values(), BATCH_MAX):
             assignment = task.assignment
             size += len(assignment.arguments) + TASK_OVERHEAD_BYTES
             alone = task.buffers is not None or assignment.flags & p.NO_RERUN
-            if batch and (alone or size > BATCH_BYTES or len(batch) >= BATCH_MAX):
+            if batch and (alone or size > BATCH_BYTES):
                 break
-            context = self.contexts.get(assignment.context)
-            if context is None or context.program != program:
-                break
+            if assignment.context != checked_context:
+                context = self.contexts.get(assignment.context)
+                if context is None or context.program != program:
+                    break
+                checked_context = assignment.context
             batch.append(task)
             if alone:
                 break

@@ -129,7 +129,7 @@ class RunnerProcess:
 
     def __init__(self, program: p.Definition, record: RunningTask) -> None:
         self.program = program
-        self.held: OrderedDict[p.TaskId, Task] = OrderedDict()
+        self.held: dict[p.TaskId, Task] = {}
         self.pid = 0
         self.keep = False
         self.is_used = False

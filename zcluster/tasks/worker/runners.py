@@ -122,8 +122,7 @@ class Runners:
                     return
             except OSError as error:
                 self.refuse(batch, f"{self._worker} cannot send the task to its runner process: {error}")
-            for _ in batch:
-                inbox.tasks.popitem(last=False)
+            inbox.remove_batch(batch)
 
     def take_back(self) -> None:
         """Return to the inbox the tasks that the current runner has not started."""
