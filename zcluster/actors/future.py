@@ -41,6 +41,7 @@ class CallFuture(ActorFuture[T]):
     _report: weakref.finalize[..., Any] | None = None
 
     def __init__(self, method: str, arguments: Arguments, retries: int, keeps: object) -> None:
+        ActorFuture.__init__(self)
         self.method = method
         self.arguments = arguments
         self.retries = retries

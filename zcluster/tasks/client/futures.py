@@ -19,7 +19,7 @@ from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
-from zcluster.tasks.protocol import Buffers, TaskId
+from zcluster.tasks.protocol import RETURNED, Buffers, TaskId
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
@@ -33,23 +33,25 @@ CANCEL_WAIT_S = 2.0
 class ClusterFuture(TaskFuture[T]):
     """The future of one task on a cluster, and the `Call` that the connection carries for it."""
 
-    backend: TaskBackend | None = None
+    backend: TaskBackend | None
     """Keeps the backend, and so its connection, alive as long as the future."""
-    arguments: Any = None
+    arguments: Any
     """Kept alive until the task ends, as in `concurrent.futures`: they may own a socket, a file or a proxy."""
-    number = 0
-    sent = False
     on_reclaimed: Callable[[Any], None] | None = None
 
     _keeps_original = True
-    _dependants: list[Callable[[Any], None]] | None = None
 
     def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
+        TaskFuture.__init__(self)
         self._link = link
         self.prepared = prepared
         self.payload = data
         self.buffers = buffers
         self.flags = flags
+        self.number = 0
+        self.sent = False
+        self.backend = self.arguments = None
+        self._dependants: list[Callable[[Any], None]] | None = None
 
     @property
     def callbacks(self) -> Callbacks:
@@ -91,6 +93,8 @@ class ClusterFuture(TaskFuture[T]):
     def encoded_outcome(self) -> tuple[int, bytes, Buffers] | None:
         """Return how the task has ended, as it arrived; None if only `result` or `exception` has it."""
         encoded = self._outcome or self._original
+        if encoded is None and self._state is FINISHED and self._result is None and self._exception is None:
+            return RETURNED, payload.NONE, None
         return None if encoded is None or type(encoded[2]) is payload.Loaded else encoded
 
     def cancel(self, running: bool = False) -> bool:

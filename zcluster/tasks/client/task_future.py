@@ -75,7 +75,13 @@ class TaskFuture(Future[T]):
     _done_callbacks: Any = ()
 
     def __init__(self) -> None:
-        """Leave out the standard constructor. A subclass need not call this one."""
+        """Leave out the standard constructor. This one only saves time, so a subclass need not call it.
+
+        CPython fixes the layout of a class's instances while it makes the first thirty. If those are all still pending,
+        an attribute that is first set at completion makes every later future allocate a dictionary.
+        """
+        self._state = PENDING
+        self._outcome = self._result = self._exception = self._made_condition = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return reduce_future(self)
@@ -133,7 +139,8 @@ class TaskFuture(Future[T]):
         if status == ENDED:
             self.settle_cancelled()
         elif self._state is PENDING:
-            self._outcome = (status, data, buffers)
+            if data != payload.NONE or status != RETURNED:  # `_result` is None already
+                self._outcome = (status, data, buffers)
             self._finish(FINISHED, status != RETURNED)
 
     def settle_error(self, error: BaseException) -> None:

@@ -27,6 +27,7 @@ from zcluster.tasks.shipping.payload import (
     ALONE,
     ATOMS,
     NO_ARGUMENTS,
+    NONE,
     DumpByValue,
     PickledResult,
     Singles,
@@ -59,7 +60,7 @@ class ChunkResult(NamedTuple):
 
 
 _new_tuple: Final = tuple.__new__  # takes half the time of a named tuple's constructor
-_RETURNED_NONE: Final = Outcome(RETURNED, pickle.dumps(None, 5), None)
+_RETURNED_NONE: Final = Outcome(RETURNED, NONE, None)
 _atoms = set(ATOMS)
 
 

@@ -40,6 +40,7 @@ _loads = pickle.loads
 _dumps = pickle.dumps
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
+NONE: Final = _dumps(None, 5)
 NO_ARGUMENTS: Final = _dumps((), 5)
 _SIZED: Final = (str, bytes)
 SHORT_MAX: Final = 4096

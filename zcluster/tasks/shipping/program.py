@@ -28,7 +28,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from zcluster.errors import Unpicklable
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
@@ -91,7 +93,7 @@ class Target:
         self.handles: tuple[Scattered, ...] = ()
 
 
-class _CachedCall(NamedTuple):
+class _CachedCall(msgspec.Struct, frozen=True):
     """The answer to the next submit of a function, provided that nothing has changed."""
 
     function: Callable[..., Any]
@@ -203,15 +205,16 @@ class Program:
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
         """Return the definitions that a call of `function` needs at this moment. Raises: Unpicklable."""
         cached = self._cached.get(id(function))
-        if cached is not None and cached.function is function and cached.options is options:
-            _, _, prepared, selection, detector, big = cached
-            if (
-                selection.detector.unchanged()
-                and self._environment.unchanged()
-                and (detector is None or detector.unchanged())
-                and (not big or self._big_unchanged(big))
-            ):
-                return prepared
+        if (
+            cached is not None
+            and cached.function is function
+            and cached.options is options
+            and cached.selection.detector.unchanged()
+            and self._environment.unchanged()
+            and (cached.detector is None or cached.detector.unchanged())
+            and (not cached.big or self._big_unchanged(cached.big))
+        ):
+            return cached.prepared
         with _lock:
             return self._prepare(function, options)
 

@@ -288,6 +288,7 @@ def _unread_bytes(stream: int) -> int:
 
 _libc: Final = ctypes.CDLL(None)
 _c_flush: Final = _libc.fflush
+_c_flush.restype = None
 _c_stdout: Final = ctypes.c_void_p.in_dll(_libc, platform.C_STDOUT)
 _LINE_BUFFERED: Final = 1  # _IOLBF
 _C_BUFFER_BYTES: Final = 8192

@@ -14,7 +14,6 @@ import pickle
 import sys
 import time
 from contextlib import suppress
-from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.setup import logs
@@ -44,14 +43,12 @@ class EnvironmentDescription(NamedTuple):
 class Environment:
     """A snapshot of the program's environment."""
 
-    __slots__ = ("_filters", "_logging", "_variable_values", "arguments", "cwd", "path", "variables")
+    __slots__ = ("_filters", "_logging", "arguments", "cwd", "path", "variables")
 
     def __init__(self) -> None:
         self.path = list(sys.path)
         self.cwd = working_directory()
         self.variables = dict(_variables)
-        # Faster to compare than the dictionary. A new variable would be the last key.
-        self._variable_values = [*self.variables.values(), *islice(reversed(self.variables), 1)]
         self.arguments = list(getattr(sys, "argv", ()))
         self._logging = logs.LoggingSnapshot()
         self._filters = list(_filters())
@@ -64,7 +61,7 @@ class Environment:
         """Do the fast check of each submit, which skips some details of logging: there may be hundreds of loggers."""
         try:
             return (
-                self._variable_values == [*_variables.values(), *islice(reversed(_variables), 1)]
+                self.variables == _variables
                 and self.path == sys.path
                 and self.cwd == _getcwd()
                 and self.arguments == sys.argv
