@@ -207,6 +207,26 @@ def test_a_big_global_changed_in_place_is_seen(tmp_path: Path) -> None:
     )
 
 
+def test_an_argument_takes_along_only_the_data_of_the_function_that_it_names(tmp_path: Path) -> None:
+    script(
+        tmp_path,
+        """
+        import operator, pickle
+        table, other, third = ({number: str(number) for number in range(size, 50_000)} for size in (0, 1, 2))
+        def look(i): return table[i]
+        def look_ahead(i): return i + 1
+        def outlook(i): return i + 2
+        def a_name_so_long_that_its_length_is_the_code_of_a_digit(i): return other[i]
+        def nested(i): return third[i]
+        assert (run(operator.call, look_ahead, 7), run(operator.call, outlook, 7)) == (8, 9)
+        assert runner.sent_bytes < 50_000
+        assert run(operator.call, look, 7) == "7"
+        assert run(operator.call, a_name_so_long_that_its_length_is_the_code_of_a_digit, 7) == "7"
+        assert run(lambda data: pickle.loads(data)(7), pickle.dumps(nested, 2)) == "7"
+        """,
+    )
+
+
 def test_what_a_task_sets_in_a_global_the_next_task_sees(tmp_path: Path) -> None:
     script(
         tmp_path,

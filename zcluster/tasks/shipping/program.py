@@ -51,7 +51,7 @@ from zcluster.tasks.shipping.pickling.placeholders import FORK
 from zcluster.tasks.shipping.pickling.plain import Keep, plain_pickle
 from zcluster.tasks.shipping.pickling.rebuild import load_definition, own_scattered
 from zcluster.tasks.shipping.pickling.value_types import is_frozen
-from zcluster.tasks.shipping.selection import Reach, Selection, Selector
+from zcluster.tasks.shipping.selection import Reach, Selection, Selector, mentions
 from zcluster.tasks.shipping.setup import logs
 from zcluster.tasks.shipping.setup.environment import Environment
 from zcluster.tasks.shipping.setup.preparation import SetupDescriber
@@ -533,7 +533,7 @@ class Program:
         if target is not None:
             reach, handles = max(reach, target.reach), target.handles
             self._variables.wanted.update(dict.fromkeys(target.reads))  # `prepare` has compared them
-        named = [name for name in self._variables.functions if name.variable.encode() in data]
+        named = [name for name in self._variables.functions if mentions(data, name.variable.encode())]
         selection, _ = self._selector.select((*references.reads, *named), reach)
         return self._context(selection, prepared.context.wire.options, handles)
 

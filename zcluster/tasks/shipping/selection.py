@@ -12,6 +12,7 @@ Threads: `Selector.covers` runs in any thread, and everything else under the loc
 from __future__ import annotations
 
 import enum
+import re
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
@@ -79,7 +80,7 @@ class Selection:
                 incomplete |= more
                 grown = bool(more)
             self._incomplete = [name.variable.encode() for name in incomplete if callable(self.variables[name].value)]
-        return any(name in data for name in self._incomplete)
+        return any(mentions(data, name) for name in self._incomplete)
 
     def eager(self) -> list[GlobalName]:
         """Return the globals that tasks may find without naming them, in the order of their definition."""
@@ -187,6 +188,15 @@ class Selector:
     def forget_all(self) -> None:
         self._shared.clear()
         self._named.clear()
+
+
+def mentions(data: bytes, name: bytes) -> bool:
+    """Return whether a pickle has `name` as a whole word: in a reference, in a nested pickle, or in a string."""
+    if name not in data:
+        return False
+    word = re.escape(name)
+    # A short string follows the opcode 0x8c and its length, which may look like a letter.
+    return re.search(rb"%b(?!\w)(?:(?<!\w%b)|(?<=\x8c.%b))" % (word, word, word), data, re.DOTALL) is not None
 
 
 def _extends_a_library(value: Any) -> bool:
