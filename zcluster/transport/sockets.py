@@ -146,8 +146,9 @@ def serve_authentication(
 
 # -- whole messages ---------------------------------------------------------------------------------------------------
 # The library's own calls with plain integers: on hot paths the convenience layer above them costs more than they do.
-SHARED_BYTES: Final = 64 << 10
-"""From this size on it costs less to let the library read a part where it lies than to copy it."""
+SHARED_BYTES: Final = 512 << 10
+"""From this size on it costs less to let the library read a part where it lies than to copy it. A shared part
+is given back through another thread, which costs as much as copying some hundred KiB."""
 NEVER_SHARED: Final = 1 << 62
 
 Part = bytes | bytearray | memoryview
