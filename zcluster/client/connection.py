@@ -97,7 +97,7 @@ class Connection(ABC):
             self._deliver_results()
         if session.standing.notices:
             self._deliver_notices()
-        if session.nodes.missing:
+        if session.nodes.are_missing():
             self._meet_nodes(now)
         if session.log_messages:
             self._write_log()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 import weakref
+from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
 from logging import INFO
 from typing import Any, Final
@@ -40,8 +41,7 @@ class LoopConnection(Connection):
         self.loop = loop
         self.forks = liveness.forks
         self.closed = False
-        self._flush_due = False
-        self._queued = 0  # operations of this turn that are not flushed yet
+        self._queued = 0  # calls in this turn; the first one schedules `_end_turn`
         self._receive_due = False
         self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
         self._timeout_ns = timeout_ns(self._timeout)
@@ -55,17 +55,15 @@ class LoopConnection(Connection):
         self._flush(_monotonic_ns())
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Future[Any]:
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        future: Future[Any] = Future(loop=self.loop)
         self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
-        self._queued += 1
-        if not self._flush_due:
-            self._flush_due = True
+        self._queued = queued = self._queued + 1
+        if queued == 1:
             self.loop.call_soon(self._end_turn)
-        elif self._queued >= TURN_OPS:
-            self._queued = 0
+        elif not queued % TURN_OPS:
             self._flush(_monotonic_ns())
         return future
 
@@ -74,36 +72,34 @@ class LoopConnection(Connection):
         action(self.session, now)
         self._flush(now)
 
-    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> asyncio.Future[Any]:
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Future[Any]:
         code, bound_ms = consistency_code(consistency)
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        future: Future[Any] = Future(loop=self.loop)
         self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
-        self._queued += 1
-        if not self._flush_due:
-            self._flush_due = True
+        self._queued = queued = self._queued + 1
+        if queued == 1:
             self.loop.call_soon(self._end_turn)
-        elif self._queued >= TURN_OPS:
-            self._queued = 0
+        elif not queued % TURN_OPS:
             self._flush(_monotonic_ns())
         return future
 
-    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = self.loop.create_future()
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Future[Any]:
+        future: Future[Any] = Future(loop=self.loop)
         deadline = _monotonic_ns() + timeout_ns(timeout)
         if only_reads(ops):
             self.session.read_all(ops, future, deadline)
         else:
             self.session.write_all(ops, future, deadline, size_bytes)
-        if not self._flush_due:
-            self._flush_due = True
+        if not self._queued:
+            self._queued = 1
             self.loop.call_soon(self._end_turn)
         return future
 
     async def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         """See Backend.ask."""
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: Future[Any] = Future(loop=self.loop)
 
         def settle(answer: Any) -> None:
             if not future.done():  # else its task was cancelled
@@ -134,7 +130,7 @@ class LoopConnection(Connection):
 
     # -- what the loop calls ------------------------------------------------------------------------------------------
     def _end_turn(self) -> None:
-        self._flush_due, self._queued = False, 0
+        self._queued = 0
         if not self.closed:
             self._flush(_monotonic_ns())
 

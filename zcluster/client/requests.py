@@ -383,7 +383,6 @@ class RequestQueue:
         return Busy(f"{self.count} operations wait to be sent; the cluster does not keep up. Wait for some of them")
 
     # -- into flight --------------------------------------------------------------------------------------------------
-    @property
     def may_start(self) -> bool:
         """Whether operations are waiting and there is room for another frame in flight."""
         return self.count > 0 and len(self.in_flight) < self._limits.frames_in_flight

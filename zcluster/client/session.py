@@ -207,8 +207,7 @@ class Nodes:
         """The replicas that the driver has reported as reachable."""
         return frozenset(self._replicas)
 
-    @property
-    def missing(self) -> bool:
+    def are_missing(self) -> bool:
         """Whether the driver should reread the cluster's membership."""
         return bool(self.strangers) or self.searching
 
@@ -289,7 +288,7 @@ class ClientSession:
         results: (token, value or exception) pairs, which the driver takes and delivers. Each token appears once.
         log_messages: Log messages, which the driver may take.
         standing: The standing requests. The driver takes and delivers `standing.notices`.
-        nodes: The known nodes and the presumed leader. The driver looks up nodes while some are `missing`.
+        nodes: The known nodes and the presumed leader. The driver looks up nodes while some `are_missing`.
     """
 
     def __init__(
@@ -435,7 +434,7 @@ class ClientSession:
             if queue.count:
                 self._send_reads(group, queue, now)
         first = self._queues.next_deadline()
-        if self._hold_until and self._writes.may_start and self._ids.session:
+        if self._hold_until and self._writes.may_start() and self._ids.session:
             first = min(first, self._hold_until)
         if self.nodes.leader == NO_REPLICA and self._need_leader():
             first = min(first, self.nodes.ask_at)
@@ -486,7 +485,7 @@ class ClientSession:
 
     def _send_writes(self, now: Nanoseconds) -> None:
         queue, session = self._writes, self._ids.session
-        while queue.may_start:
+        while queue.may_start():
             floor = self._ids.floor([request.frame_id for request in queue.in_flight if request.session == session])
             if floor is None:
                 return
@@ -497,7 +496,7 @@ class ClientSession:
             self._dispatch(request, now)
 
     def _send_reads(self, group: tuple[int, int], queue: RequestQueue, now: Nanoseconds) -> None:
-        while queue.may_start:
+        while queue.may_start():
             batch = queue.take()
             self._dispatch(queue.start(_encode((*group, batch.ops)), batch), now)
 

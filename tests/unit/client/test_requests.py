@@ -29,18 +29,18 @@ def start(queue: RequestQueue, token: object, deadline: int = NEVER) -> InFlight
 
 def test_queue_keeps_few_requests_in_flight() -> None:
     queue = RequestQueue((wire.EVENTUAL, 0), LIMITS)
-    assert (queue.kind, queue.to_leader, queue.may_start) == (wire.READ, False, False)
+    assert (queue.kind, queue.to_leader, queue.may_start()) == (wire.READ, False, False)
     for token in range(5):
         queue.add([token], token, NEVER, 1)
     carried = []
-    while queue.may_start:
+    while queue.may_start():
         taken = queue.take()
         carried.append(taken.tokens)
         assert queue.start(b"body", taken).queue is queue
     assert carried == [[0, 1], [2, 3]]
     assert queue.count == 1
     queue.in_flight.clear()
-    assert queue.may_start
+    assert queue.may_start()
 
 
 @pytest.mark.parametrize(

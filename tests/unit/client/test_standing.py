@@ -160,7 +160,7 @@ def test_one_question_every_two_seconds_while_all_is_well(led: Driver) -> None:
         led.advance(2_000)
         assert sorted(led.hellos()) == [1, 2, 3]
         led.leader(1, 1)
-        assert not led.session.nodes.missing
+        assert not led.session.nodes.are_missing()
 
 
 def test_changes_are_told_once(led: Driver) -> None:
