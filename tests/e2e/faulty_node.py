@@ -2,8 +2,8 @@
 
 While `<cluster>/run/<node>.stall` exists, a sync waits for a lock on that file; with `.slow` it takes so many ms more
 as the file says; with `.eio` one sync of the log fails, and the file goes; with `.enospc` a write
-fails, after as many of its bytes as the file says; with `.lag` every entry takes as many seconds to apply as the file
-says, in the event loop.
+fails, after as many of its bytes as the file says; with `.lag` one entry takes as many seconds to apply as the file
+says, in the event loop, and the file goes.
 """
 
 from __future__ import annotations
@@ -61,8 +61,10 @@ def pwritev(disk: PosixDisk, handle: int, buffers: Sequence[Any], offset: int) -
 
 
 def apply(machine: ClusterMachine, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
-    if (RUN / f"{NODE}.lag").exists():
-        time.sleep(float((RUN / f"{NODE}.lag").read_text() or 0))
+    lag = RUN / f"{NODE}.lag"
+    if lag.exists() and (seconds := lag.read_text()):  # empty while the test writes it
+        lag.unlink()
+        time.sleep(float(seconds))
     return real_apply(machine, index, log_time_ms, frames)
 
 

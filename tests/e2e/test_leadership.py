@@ -96,15 +96,18 @@ def test_a_leader_whose_event_loop_hangs_again_and_again_hands_over(monkeypatch:
     ):
         client.kv.put("k", b"v")
         leader = cluster.wait_leader().name
-        (cluster.directory / "run" / f"{leader}.lag").write_text(f"{hangs_s}")
+        lag = cluster.directory / "run" / f"{leader}.lag"
         polling = Polling()
         while (found := cluster.leader) is None or found.name == leader:
+            lag.write_text(f"{hangs_s}")
             client.kv.put("k", b"v")
+            client.kv.put("k", b"v")  # a follower hears the leader between two hangs, which together would be too long
             polling.pause("it keeps its leadership although it hangs")
         assert "the event loop hangs again and again" in (cluster.directory / "logs" / f"{leader}.log").read_text()
         assert wait_hand_over(cluster, "the event loop hangs again and again")["node"] == leader
         took = []
         for _ in range(5):
+            lag.write_text(f"{hangs_s}")
             began = time.monotonic()
             client.kv.put("k", b"w")
             took.append(time.monotonic() - began)
