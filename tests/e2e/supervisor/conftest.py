@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.polling import until
 from zcluster import platform
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up
@@ -50,10 +51,17 @@ def started_below(path: Path) -> list[int]:
     return found
 
 
+def up_and_settled(name: str, settings: dict[str, int]) -> Cluster:
+    """Start a cluster, and wait for the supervisor's last write to its description, which may come after `up`."""
+    started, _ = up(name, settings)
+    until(lambda: started.spec.created)
+    return started
+
+
 @pytest.fixture
 def cluster(home: Path) -> Iterator[Cluster]:
     """Three nodes, one worker each, ready."""
-    started, _ = up("default", {})
+    started = up_and_settled("default", {})
     yield started
     started.down(2)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.supervisor.conftest import pids, started_below
+from tests.e2e.supervisor.conftest import pids, started_below, up_and_settled
 from tests.polling import until
 from zcluster import config
 from zcluster.admin.cluster import Cluster
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_copy_of_running_cluster(home: Path) -> None:
-    original, _ = up("one", {"nodes": 2, "workers": 1})
+    original = up_and_settled("one", {"nodes": 2, "workers": 1})
     before = pids(original)
     shutil.copytree(original.directory, home / "two")
     copy = Cluster(home / "two")
@@ -58,7 +58,7 @@ def test_private_cluster_on_copy(cluster: Cluster, tmp_path: Path) -> None:
 
 def test_renamed_directory_of_running_cluster(cluster: Cluster, home: Path) -> None:
     cluster.nodes["n3"].kill()
-    old = set(started_below(home))
+    old, old_children = set(started_below(home)), set(pids(cluster).values())
     (home / "default").rename(home / "renamed")
     renamed = Cluster(home / "renamed")
     assert renamed.running
@@ -66,7 +66,8 @@ def test_renamed_directory_of_running_cluster(cluster: Cluster, home: Path) -> N
     assert (status["cluster"], status["directory"]) == ("renamed", str(home / "renamed"))
     renamed.wait_leader()
     assert [node.name for node in renamed.nodes.values() if not node.alive] == ["n3"]
-    assert not old & set(started_below(home))
+    assert not old_children & set(started_below(home))
+    until(lambda: not old & set(started_below(home)))  # the old supervisor exits only after its successor answers
     assert not (home / "default").exists()
     assert down("renamed", 5) is True
     assert started_below(home) == []
