@@ -174,7 +174,7 @@ def large_values_are_swept(client: zcluster.Client) -> None:
 def take_over(client: zcluster.Client) -> None:
     with serving(client) as first, serving(client) as second:
         assert first.wait_ready(PATIENCE_S) and second.wait_ready(PATIENCE_S)
-        (queue,) = client.jobs.queues()
+        (queue,) = (each for each in client.jobs.queues() if each.name == "default")
         assert sorted(runner.state for runner in queue.runners) == ["active", "standby"]
         first.drain()
         assert first.wait(PATIENCE_S)

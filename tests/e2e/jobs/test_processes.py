@@ -216,6 +216,7 @@ def test_processes_are_replaced_after_max_jobs_and_a_deploy_keeps_its_options(cl
     for first, second, third in (on_workers, reserved):
         assert first == second != third
         until(lambda pid=first: str(pid) in notes("ended"))
+    assert z_json("jobs", "deploy", "app", "--max-jobs", "0")["max_jobs"] == 0  # the other tests share this deployment
 
 
 def test_processes_share_no_connection_of_the_import(client: Client, tmp_path: Path, monkeypatch) -> None:
