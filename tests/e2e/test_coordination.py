@@ -84,7 +84,7 @@ def test_one_at_a_time_while_leaders_die() -> None:
             running = [threads.submit(count) for _ in range(4)]
             for _, value, _ in changes:
                 if int(value or 0) % ROUNDS == 0:
-                    cluster.kill("leader")
+                    cluster.wait_leader().kill()  # the change may be older than the previous kill
                     cluster.start()
             for each in running:
                 each.result()

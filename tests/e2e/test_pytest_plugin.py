@@ -46,8 +46,10 @@ def test_page_finds_the_bug_and_the_example_has_it_mended(tmp_path: Path) -> Non
     copy = tmp_path / "mended"
     copy.mkdir()
     mended = start_pytest(copy, **{path.stem: path.read_text() for path in EXAMPLE.glob("*.py")})
-    patient = BANK.replace("time.sleep(1)", "time.sleep(2)")  # workers may take long to start on a busy machine
-    broken = start_pytest(tmp_path, "test_bank.py", bank=patient, test_bank=BANK_TEST)
+    # On a busy machine the page's second may be over before the kill, so the other bank answers only after it.
+    patient = "import os\n" + BANK.replace("time.sleep(1)", "while not os.path.exists('killed'): time.sleep(0.01)")
+    telling = BANK_TEST.replace('kill("leader")', 'kill("leader"); open("killed", "w").close()')
+    broken = start_pytest(tmp_path, "test_bank.py", bank=patient, test_bank=telling)
     found, passed = broken.communicate(timeout=120)[0], mended.communicate(timeout=120)[0]
 
     assert outcomes(passed) == {"passed": 1}, passed

@@ -37,7 +37,7 @@ def test_looking_into_a_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         waiting = client.submit(pow, 2, 5)
         polling = Polling(30)
         found = ask("tasks", "-n", "5")
-        while sum(worker["task"] is not None for worker in found["workers"]) < 3:
+        while sum(worker["task"] is not None for worker in found["workers"]) < 3 or not found["queue"]:
             polling.pause(found)
             found = ask("tasks", "-n", "5")
         assert {w["task"]["function"] for w in found["workers"]} == {f"{__name__}:wait_for_file"}

@@ -99,8 +99,7 @@ def test_a_job_runs_again_after_its_process_its_worker_and_its_job_runner(cluste
 
     os.kill(int((tmp_path / "first.pid").read_text()), signal.SIGKILL)
     wait_for_note(tmp_path, "first 2")
-    for worker in cluster.workers:
-        cluster.kill(worker.name)
+    cluster.kill(",".join(worker.name for worker in cluster.workers))  # at once, so that the job moves to none of them
     until(lambda: len(notes(tmp_path)) >= 3 and notes(tmp_path)[-1] == f"first {job.info().attempt}")
     until(lambda: len(client.jobs.queues()[0].runners) == 2, WAIT_S)
     attempt, orphan = job.info().attempt, int((tmp_path / "first.pid").read_text())

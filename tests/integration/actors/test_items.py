@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import multiprocessing
 import os
 import pickle
@@ -245,11 +246,12 @@ def test_task_can_iterate_although_it_occupies_the_only_worker(client) -> None:
     assert client.submit(p.sum_in_task, 3 * AHEAD_ITEMS).result(60) == sum(range(3 * AHEAD_ITEMS))
 
 
-def test_paused_generator_warns_if_other_tasks_find_no_worker(client, tmp_path, capfd) -> None:
+def test_paused_generator_warns_if_other_tasks_find_no_worker(client, tmp_path) -> None:
     client.submit(p.set_stall_s, 0.2).result()
-    items = client.iterate(p.count, tmp_path)
-    next(items)
-    waiting = client.submit(int)
-    until(lambda: "occupies a worker" in capfd.readouterr().err)
+    with contextlib.redirect_stderr(io.StringIO()) as errors:  # capfd can drop what is written while it is read
+        items = client.iterate(p.count, tmp_path)
+        next(items)
+        waiting = client.submit(int)
+        until(lambda: "occupies a worker" in errors.getvalue())
     items.close()
     assert waiting.result(60) == 0
