@@ -28,7 +28,7 @@ with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
         waits.clear()
         cluster.scale(nodes)  # new nodes vote once they have caught up; a leaving leader hands over first
         print(f"now {nodes} nodes, led by {cluster.wait_leader().name}: {len(waits):,} writes meanwhile", end="")
-        print(f", the slowest took {max(waits):.0f} ms")
+        print(f", the slowest took {max(waits, default=0):.0f} ms")
 
     stop.set()
     for writer in writers:

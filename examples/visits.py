@@ -39,7 +39,7 @@ def count(log: Path) -> None:
         day.increment(f"visits{page}", number)
     day.commit()
 
-    if run % 10 == 0:
+    if run in (10, 20):
         os.kill(os.getpid(), signal.SIGKILL)  # the worst moment: the day is counted, but the result is lost
 
 
