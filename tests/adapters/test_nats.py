@@ -272,6 +272,23 @@ def test_follower_outlasts_a_restart_of_the_server(client: zcluster.Client, serv
 
 
 @pytest.mark.deep
+def test_sleeping_member_wakes_for_records_also_after_a_restart(client: zcluster.Client, servers: NatsServers) -> None:
+    stream = client.stream("sleeper")
+    with stream.group("g") as group, ThreadPoolExecutor(1) as pool:
+        try:
+            for value in (b"before", b"after"):
+                waiting = pool.submit(group.next, 60)
+                until(lambda: group._member._rest)
+                if value == b"after":
+                    servers.kill()
+                    servers.start()
+                stream.append(value, timeout=60)
+                assert [record.value for record in waiting.result()] == [value]
+                waiting.result().commit()
+        finally:
+            group.stop()
+
+
 def test_records_outlast_the_leader_of_three_servers(cluster: Path, tmp_path: Path) -> None:
     with NatsServers(tmp_path, 3) as servers, zcluster.connect(cluster, streams=servers.address) as client:
         stream = client.stream("orders")

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -129,6 +130,25 @@ def test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed
     assert client.kv.get("numbers/sum") == b"%d" % sum(range(len(sent)))
     copies = [(record.key, record.value) for record in copy.read()]
     assert sorted(copies, key=lambda pair: pair[0]) == sorted(sent, key=lambda pair: pair[0])
+
+
+def test_sleeping_members_wake_for_a_record_after_a_failover_and_when_their_client_closes(cluster, client):
+    def consume() -> None:
+        with stream.group("g", partitions=2) as group:
+            members.append(group._member)
+            for batch in group:
+                values.extend(record.value for record in batch)
+                batch.commit(WATCHDOG_S)
+
+    stream, members, values = client.stream("sleepers"), [], []
+    with ThreadPoolExecutor(2) as pool, client:
+        consumers = [pool.submit(consume) for _ in range(2)]
+        until(lambda: len(members) == 2 and all(member._rest and len(member._held) == 1 for member in members))
+        cluster.kill("leader")
+        stream.append_all([b"0", b"1"], timeout=WATCHDOG_S)
+        cluster.start()
+        until(lambda: set(values) == {b"0", b"1"} and all(member._rest for member in members))
+    assert [type(consumer.exception()) for consumer in consumers] == [zcluster.Closed] * 2
 
 
 def test_a_record_that_kills_its_process_goes_to_the_dead_letters_alone(cluster, client):

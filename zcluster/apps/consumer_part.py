@@ -145,7 +145,7 @@ class ConsumerPart(Part):
             while not self._is_draining or any(slot.life is not None for slot in self._slots):
                 now = time.monotonic()
                 due = min([self._tend(slot, now) for slot in self._slots])
-                self._changed.wait(min(due - now, TICK_S))
+                self._changed.wait(min(due - now, TICK_S if self._is_draining else threading.TIMEOUT_MAX))
 
     def _tend(self, slot: _Slot, now: float) -> float:
         """Start or interrupt a member if that is due, and return the next time at which it may be."""
@@ -158,7 +158,7 @@ class ConsumerPart(Part):
             return min(limit, now + timeout_s)
         slot.is_overdue = now >= slot.began_at + timeout_s
         slot.interrupt()
-        return now if slot.life is None else math.inf
+        return now if slot.life is None else now + TICK_S
 
     def _abandon(self, slot: _Slot) -> None:
         """Stop waiting for a thread, but not while it has no batch: it is about to give up its partitions then."""

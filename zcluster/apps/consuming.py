@@ -113,7 +113,7 @@ class MemberLoop:
                     batch = group.next(IDLE_S)
                 except Timeout:
                     self._tell(Note("idle"))
-                    continue
+                    batch = group.next()
                 if not self._leaving.is_set():
                     with self._attempt(batch):
                         _check_result(self._function, self._function(batch))
@@ -131,7 +131,7 @@ class MemberLoop:
                     batch = await group.next(IDLE_S)
                 except Timeout:
                     self._tell(Note("idle"))
-                    continue
+                    batch = await group.next()
                 if not self._leaving.is_set():
                     with self._attempt(batch):
                         await self._function(batch)

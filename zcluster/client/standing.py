@@ -28,6 +28,8 @@ from zcluster.errors import Closed, Error
 
 LEADER_CHECK_NS: Final = 2_000 * MS
 """Ask who leads at this interval while a request is parked, because the announcement of a new leader can be lost."""
+LEADER_TRUST_NS: Final = 2 * LEADER_CHECK_NS
+"""An answered keep-alive replaces that check for this long, which outlasts the renewal interval of a default lease."""
 PARKED_RESEND_NS: Final = 10_000 * MS
 """Resend a parked request after this long without an answer."""
 
@@ -188,6 +190,10 @@ class StandingRequests:
 
     def wake_by(self, time: Nanoseconds) -> None:
         self.next_at = min(self.next_at, time)
+
+    def confirm_leader(self, now: Nanoseconds) -> None:
+        """Note that the presumed leader has just proved that it leads. Call `schedule` afterwards."""
+        self._check_leader_at, self.leader_announced = now + LEADER_TRUST_NS, True
 
     def schedule(self, now: Nanoseconds) -> None:
         """Recompute `next_at` from all requests and sources."""

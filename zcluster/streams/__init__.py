@@ -18,6 +18,7 @@ segment*, which the node writes, checks, transfers and backs up (`zcluster.base.
                 groups       consumer groups, a package with a manual of its own
                 handle       the logic that both share; `arguments` has the checks
                 backend      the interface to a system that holds streams; `cluster` is a zcluster cluster's
+                tails        the requests with which idle readers wait for a record
 
 Replicas import this package too, so each public name is imported on first use.
 """

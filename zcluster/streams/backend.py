@@ -16,6 +16,7 @@ from datetime import datetime
 from typing import ParamSpec
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
+from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported
 from zcluster.streams.records import NO_STREAM, NewRecords, Page, Record, RetentionChange, StreamInfo
@@ -70,6 +71,14 @@ class StreamBackend(ABC):
 
         Raises: Compacted, made by `records.compacted`.
         """
+
+    def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
+        """Call `receiver.receive(None)` once a fetch at this offset may return a record or fail. Does not wait.
+
+        The call may come from any thread, and also without a reason. The receiver is held weakly, so dropping it ends
+        the wait. Return False if this backend has no such notices. Raises: Closed.
+        """
+        return False
 
     @abstractmethod
     def info(self, name: str, timeout: float) -> Steps[StreamInfo]:

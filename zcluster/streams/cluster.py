@@ -14,6 +14,7 @@ from zcluster.client.kv.backend import AsyncBackend, Backend
 from zcluster.client.kv.operations import decode
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.requests import OP_BYTES
+from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.streams import operations
@@ -30,6 +31,7 @@ from zcluster.streams.records import (
     compacted,
     milliseconds_of,
 )
+from zcluster.streams.tails import Tail, wait_at
 
 
 class ClusterStreams(StreamBackend):
@@ -76,6 +78,10 @@ class ClusterStreams(StreamBackend):
         if page.start is None:
             raise compacted(name, start, page.first, page.end, deleted=stream_id not in (NO_STREAM, page.stream_id))
         return Page(page.stream_id, page.start, decode_records(page.index, page.payloads, page.start), page.end)
+
+    def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
+        self.store.with_session(lambda session, now: wait_at(session, Tail(name, stream_id, offset), receiver, now))
+        return True
 
     def info(self, name: str, timeout: float) -> Steps[StreamInfo]:
         info: StreamInfo = yield from self._run(operations.INFO, name, timeout=timeout)

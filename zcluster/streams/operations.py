@@ -37,7 +37,9 @@ NUMBER_MAX: Final = (1 << 62) - 1
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX // 2 - 1024
 """The size of one append's encoded records. The rest of a transaction's room is for the name and the other fields."""
 WAIT_MS_MAX: Final = 2_000
-"""A leader answers a fetch after this long at the latest, so it need not learn of readers that have gone."""
+"""The longest wait of a reader's fetch. It is short, so a leader need not learn of readers that have gone."""
+STANDING_WAIT_MS: Final = 10_000
+"""The wait of a fetch that a client's sleeping readers share (`tails`). Earlier releases accept only WAIT_MS_MAX."""
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
@@ -148,7 +150,7 @@ class Fetch(Fields, frozen=True):
     stream_id: Number
     offset: Number | None
     time_ms: Number | None
-    wait_ms: Annotated[int, msgspec.Meta(ge=0, le=WAIT_MS_MAX)]
+    wait_ms: Annotated[int, msgspec.Meta(ge=0, le=STANDING_WAIT_MS)]
 
 
 class Fetched(Fields, frozen=True):

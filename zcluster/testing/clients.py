@@ -16,12 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from zcluster.adapters.systems import ClusterSystem, System, running_cluster
+from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
 from zcluster.client.kv.blocking import KV
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import AsyncWatch, Change, Feed, Watch
 from zcluster.client.requests import AtReplica, Bounded, Consistency, Op, Ops
+from zcluster.client.session import ClientSession
 from zcluster.config import ClusterSpec
 from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording
@@ -78,6 +80,9 @@ class _Recorder(BaseBackend):
 
     def keep_alive(self, lease: HeldLease) -> None:
         self._inner.keep_alive(lease)
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        self._inner.with_session(action)
 
     def new_feed(self) -> Feed:
         return self._inner.new_feed()

@@ -122,6 +122,22 @@ def client(echo: Echo, endpoint: str) -> Iterator[Client]:
     one.channel.close()
 
 
+def test_the_background_thread_sleeps_through_a_long_wait_and_then_takes_over(client: Client) -> None:
+    channel = client.channel
+    client.call(b"connected")
+    waiter = threading.Thread(target=channel.wait, args=(lambda: b"wake" in client.answers,))
+    with channel.lock:
+        client.due = time.monotonic_ns() + 20 * MS  # the background thread will look once while the waiter drives
+        channel.kick()
+    client.until(lambda: channel._background_until == client.due or client.deadlines.is_set())
+    waiter.start()
+    client.until(lambda: channel._driver and channel._background_until == NEVER)
+    client.send(b"wake")
+    waiter.join()
+    client.send(b"later")
+    client.until(lambda: b"later" in client.answers)
+
+
 def test_the_waiting_thread_receives_for_itself(client: Client, echo: Echo) -> None:
     """Each answer is held until somebody drives, so that the background thread cannot be quicker."""
     client.call(b"first")

@@ -163,6 +163,22 @@ def test_one_question_every_two_seconds_while_all_is_well(led: Driver) -> None:
         assert not led.session.nodes.are_missing()
 
 
+def test_answered_keep_alives_replace_the_question(led: Driver) -> None:
+    reader, lease = Kept(), held(led, 10)
+    watched(led, reader)
+    led.advance(2_000)
+    led.leader(1, 1)
+    led.hellos()
+    for _ in range(4):
+        led.advance((lease.renew_at - led.now) / 1e6 + 1)
+        assert wire.HELLO not in [wire.HEAD.unpack(head)[0] for _, head, _ in led.session.sends]
+        (request,) = [number for _, kind, number, _ in led.sends() if kind == wire.KEEP_ALIVE]
+        led.receive(1, wire.RESULT, request, [True])
+    lease.ended = True
+    led.advance(4_000)
+    assert sorted(led.hellos()) == [1, 2, 3]
+
+
 def test_changes_are_told_once(led: Driver) -> None:
     reader = Kept("", 5)
     request = watched(led, reader)

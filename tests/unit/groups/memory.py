@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from weakref import WeakSet
 
 from tests.unit.coordination import memory
 from zcluster.base import wire
@@ -36,7 +37,12 @@ class Store(memory.Store):
         self.logs: dict[str, Log] = {}
         self.page_records = 1_000
         self.fetches = 0
+        self.sleepers: dict[str, WeakSet[Any]] = {}
         self._last_id = 0
+
+    def wake_sleepers(self, name: str) -> None:
+        for receiver in list(self.sleepers.pop(name, ())):
+            receiver.receive(None)
 
     def log(self, name: str) -> Log:
         if name not in self.logs:
@@ -54,6 +60,7 @@ class Store(memory.Store):
                 records = self.log(name).records
                 for key, value in zip(keys or [None] * len(values), values, strict=True):
                     records.append(Record(len(records), key, value, BEGINNING + timedelta(seconds=len(records))))
+                self.wake_sleepers(name)
                 self.changed.notify_all()
                 return len(records) - len(values)
             case [operations.HOLD.code, name, stream_id, group, partition, offset]:
@@ -116,6 +123,15 @@ class SeparateStreams(StreamBackend):
 
         return self._call(fetch, wait)
 
+    def notify_of_record(self, name, offset, stream_id, receiver):
+        with self.store.changed:
+            info = self._describe(name)
+            if (info.id, info.end) == (stream_id, offset):
+                self.store.sleepers.setdefault(name, WeakSet()).add(receiver)
+            else:
+                receiver.receive(None)
+        return True
+
     def info(self, name, timeout):
         return self._call(lambda: self._describe(name))
 
@@ -134,7 +150,11 @@ class SeparateStreams(StreamBackend):
         return self._call(trim)
 
     def delete(self, name, timeout):
-        return self._call(lambda: self.store.logs.pop(name, None) is not None)
+        def delete():
+            self.store.wake_sleepers(name)
+            return self.store.logs.pop(name, None) is not None
+
+        return self._call(delete)
 
 
 class Streams(SeparateStreams):

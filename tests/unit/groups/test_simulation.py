@@ -63,9 +63,15 @@ class Consumer:
         self.leases = backend.held
         self.leaving = False
         self.wake_at = world.now
+        self.rests_until = 0.0
         self.host = Host(world)
-        self.steps = self._run(world, Member(self.client, KEYS, world.options, lambda: world.now, self.host))
+        self.member = Member(self.client, KEYS, world.options, lambda: world.now, self.host)
+        self.steps = self._run(world, self.member)
         self.step = next(self.steps)
+
+    def stop(self) -> None:
+        self.leaving = True
+        self.member.bell.ring()
 
     def _run(self, world: World, member: Member):
         while delivery := (yield from member.next_batch(math.inf, lambda: self.leaving)):
@@ -148,7 +154,7 @@ class World:
         if fault == "kill":
             self.kill(consumer)
         elif fault == "leave":
-            consumer.leaving = True
+            consumer.stop()
         elif fault == "join" and len(self.consumers) < 5:
             self.consumers.append(Consumer(self))
         elif fault == "pause":  # the member learns of its lease's end only after it has run again
@@ -167,6 +173,9 @@ class World:
             with suppress(Error):
                 action()
         consumer.wake_at = self.now + self.random.random() / 50
+        if self.now < consumer.rests_until and not consumer.member.bell.has_rung:
+            return
+        consumer.rests_until = 0
         try:
             try:
                 if self.random.random() < self.fault_rate / 4 and not isinstance(consumer.step, Sleep):
@@ -178,7 +187,9 @@ class World:
                 consumer.step = consumer.steps.send(result)
         except StopIteration:
             self.kill(consumer)
-        if isinstance(consumer.step, Sleep):
+        if isinstance(consumer.step, Sleep) and consumer.step.wakeup is not None:
+            consumer.rests_until = self.now + consumer.step.seconds
+        elif isinstance(consumer.step, Sleep):
             consumer.wake_at += consumer.step.seconds
 
     def run_until(self, done, members: int = 1, seconds: float = 600) -> None:
@@ -291,7 +302,8 @@ def test_partitions_do_not_wait_for_a_member_that_is_busy(monkeypatch):
     world.repartition(6)
     world.run_until(lambda: world.now > 5, members=3)
     busy, leaving, working = world.consumers
-    busy.wake_at, leaving.leaving = math.inf, True
+    busy.wake_at = math.inf
+    leaving.stop()
 
     def held_by_working() -> int:
         return run(world.client.kv, admin.read_state(KEYS)).holders.count(working.leases[0].id)
@@ -299,3 +311,25 @@ def test_partitions_do_not_wait_for_a_member_that_is_busy(monkeypatch):
     world.run_until(lambda: held_by_working() == 4, seconds=5)
     world.run_until(lambda: world.now > 30 or held_by_working() != 4)
     assert held_by_working() == 4
+
+
+def is_asleep(world: World) -> bool:
+    return all(each.rests_until == math.inf and not each.member.bell.has_rung for each in world.consumers)
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
+def test_members_fall_asleep_only_when_nothing_is_left_to_do(seed, monkeypatch):
+    """Events arrive at any point of falling asleep. A lost wake-up leaves a record or a partition unserved."""
+    world = World(seed, monkeypatch, attempts=1_000)
+    world.repartition(partitions := world.random.randint(1, 6))
+    world.fault_rate = 0.02
+    for _ in range(15):
+        event_at = world.now + world.random.random() * 3
+        world.run_until(lambda event_at=event_at: world.now > event_at, members=2)
+        world.disturb() if world.random.random() < 0.4 else world.append(GOOD)
+        if world.random.random() < 0.5:
+            world.run_until(lambda: len(world.consumers) >= 2 and not world.timers and is_asleep(world), 2, seconds=60)
+            check_history(world)
+            shares = Counter(run(world.client.kv, admin.read_state(KEYS)).holders)
+            assert None not in shares
+            assert max(shares.values()) == math.ceil(partitions / len(world.consumers))

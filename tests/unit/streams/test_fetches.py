@@ -74,7 +74,9 @@ def test_waiting_readers_are_bounded_and_go_to_the_next_leader() -> None:
     fetch(leader, "c", 0, 0)
 
 
-@pytest.mark.parametrize("body", [b"", b"\xc1", wire.encode(["s", 0, -1, None, 0]), wire.encode(["s", 0, 0, 0, 9999])])
+@pytest.mark.parametrize(
+    "body", [b"", b"\xc1", wire.encode(["s", 0, -1, None, 0]), wire.encode(["s", 0, 0, 0, 10_001])]
+)
 def test_malformed_request_is_refused(body: bytes) -> None:
     leader = Leader()
     number = leader.send(body)

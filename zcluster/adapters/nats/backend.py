@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -11,10 +12,12 @@ from typing import Any, TypeVar
 from zcluster.adapters.nats.connection import Connection, Work
 from zcluster.adapters.nats.streams import JetStream
 from zcluster.client.requests import timeout_ns
+from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
+from zcluster.transport import liveness
 
 T = TypeVar("T")
 
@@ -25,6 +28,7 @@ class NatsBackend(StreamBackend):
     def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
         self.record_bytes_max = connection.payload_bytes_max
         self._jetstream = JetStream(connection)
+        self._connection = connection
         self._run = run
 
     def _step(self, work: Work[T]) -> Steps[T]:
@@ -51,6 +55,18 @@ class NatsBackend(StreamBackend):
         self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
     ) -> Steps[Page]:
         return self._step(partial(self._jetstream.fetch, name, start, stream_id, wait, timeout_ns(timeout) / 1e9))
+
+    def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
+        waiting = self._connection.submit(partial(self._jetstream.await_record, name, offset, stream_id))
+        reference, forks = weakref.ref(receiver), liveness.forks
+
+        def notify(_: object) -> None:
+            if (alive := reference()) is not None:
+                alive.receive(None)
+
+        waiting.add_done_callback(notify)
+        weakref.finalize(receiver, lambda: forks == liveness.forks and waiting.cancel()).atexit = False
+        return True
 
     def info(self, name: str, timeout: float) -> Steps[StreamInfo]:
         return self._step(partial(self._jetstream.info, name, _deadline(timeout)))

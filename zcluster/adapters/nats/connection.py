@@ -56,6 +56,7 @@ class Connection:
         self._client = NatsClient()
         self._reopening = asyncio.Lock()
         self._calls: set[asyncio.Task[Any] | None] = set()
+        self._signals: set[asyncio.Event] = set()
         self._pings: set[asyncio.Task[None]] = set()
         self._closing = threading.RLock()  # the garbage collector may call `close` at any point
         self._forks = liveness.forks
@@ -78,16 +79,17 @@ class Connection:
 
     # -- for any thread -----------------------------------------------------------------------------------------------
     def run(self, work: Work[T]) -> T:
-        future = self._submit(work)
+        future = self.submit(work)
         try:
             return future.result()
         finally:
             future.cancel()  # after Ctrl-C
 
     async def run_async(self, work: Work[T]) -> T:
-        return await asyncio.wrap_future(self._submit(work))
+        return await asyncio.wrap_future(self.submit(work))
 
-    def _submit(self, work: Work[T]) -> Future[T]:
+    def submit(self, work: Work[T]) -> Future[T]:
+        """Start a coroutine without waiting for it. Raises: Closed."""
         if self._forks != liveness.forks:
             raise Closed("this connection to NATS belongs to the parent process; get the stream from the client again")
         with self._closing:
@@ -136,7 +138,11 @@ class Connection:
             with suppress(asyncio.QueueFull):
                 failures.put_nowait(error)
 
-        connecting = asyncio.ensure_future(client.connect(error_cb=note, **self._options))
+        async def signal_all() -> None:
+            for event in self._signals:
+                event.set()
+
+        connecting = asyncio.ensure_future(client.connect(error_cb=note, disconnected_cb=signal_all, **self._options))
         give_up = time.monotonic() + CONNECT_S
         try:
             while not connecting.done() and not failures.full() and time.monotonic() < give_up:
@@ -223,7 +229,10 @@ class Connection:
 
     @asynccontextmanager
     async def signal(self, subject: str) -> AsyncIterator[asyncio.Event]:
-        """Provide an event that a message on `subject` sets. Messages can be lost, so wait with a time limit."""
+        """Provide an event that is set by a message on `subject`, and when the connection breaks.
+
+        Messages can also be lost between servers, so wait with a time limit.
+        """
         event = asyncio.Event()
 
         async def arrived(_: object) -> None:
@@ -232,9 +241,11 @@ class Connection:
         subscription = None
         with suppress(nats.errors.Error):
             subscription = await self._client.subscribe(subject, cb=arrived)
+        self._signals.add(event)
         try:
             yield event
         finally:
+            self._signals.discard(event)
             if subscription is not None:
                 with suppress(nats.errors.Error):
                     await subscription.unsubscribe()

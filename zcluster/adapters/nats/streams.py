@@ -18,6 +18,7 @@ import msgspec
 from zcluster.adapters.nats import messages
 from zcluster.adapters.nats.connection import ANSWER_S, RETRY_S, Connection, NoAnswer, NotDelivered
 from zcluster.adapters.nats.messages import NANOSECONDS, Code, Description, Reply, nats_name
+from zcluster.base.backoff import backoff
 from zcluster.errors import (
     Busy,
     Compacted,
@@ -53,6 +54,8 @@ UNCLAIMED_S: Final = 30.0
 """A read that has outlasted its call goes on for this long, for the next call at the same offset."""
 POLL_S: Final = 1.0
 """A waiting reader looks again after this long, in case the notice of an append was lost."""
+POLL_S_MAX: Final = 10.0
+"""For a sleeping reader, that interval doubles up to this one. Mostly a new subscription misses notices."""
 OVERLOAD_PAUSE_S_MAX: Final = 0.5
 REPLICAS: Final = 3
 
@@ -218,6 +221,19 @@ class JetStream:
         if not appended.is_set():
             return page
         return await self._page(name, start, stream_id, time.monotonic() + timeout)
+
+    async def await_record(self, name: str, offset: int, stream_id: int) -> None:
+        """Return once a fetch at `offset` may return a record or fail. Raises: as `info`."""
+        looks = 0
+        async with self._connection.signal(messages.appended_subjects(name)) as appended:
+            while not appended.is_set():
+                info = await self.info(name, time.monotonic() + ANSWER_S)
+                if (info.id, info.end) != (stream_id, offset):
+                    return
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(backoff(POLL_S / 2, looks, POLL_S_MAX)):
+                        await appended.wait()
+                looks += 1
 
     async def _page(self, name: str, start: int | datetime | None, stream_id: int, deadline: float) -> Page:
         while True:

@@ -11,7 +11,7 @@ as `zcluster.base.wire` defines them, `(code, *arguments)`, and returns results 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
@@ -22,7 +22,9 @@ from zcluster.errors import NotSupported
 if TYPE_CHECKING:
     from asyncio import Future
 
+    from zcluster.base.types import Nanoseconds
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
+    from zcluster.client.session import ClientSession
 
 _NO_LEADER = "only a zcluster cluster answers this request"
 
@@ -52,6 +54,10 @@ class BaseBackend(ABC):
     @abstractmethod
     def new_feed(self) -> Feed:
         """Return the source of changes for one new watch."""
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        """Call `action` with the session and the time, to start a standing request. Raises: Closed, NotSupported."""
+        raise NotSupported(_NO_LEADER)
 
     @abstractmethod
     def close(self) -> None:

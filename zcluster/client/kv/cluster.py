@@ -19,7 +19,7 @@ from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
-from zcluster.client.session import CLOSED
+from zcluster.client.session import CLOSED, ClientSession
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.transport import liveness
@@ -149,6 +149,9 @@ class ClusterBackend(BaseClusterBackend, Backend):
         connection = self._connected()
         lease.call_soon = connection.call_soon
         connection.with_session(lambda session, _: keep_alive(session, lease))
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        self._connected().with_session(action)
 
     def new_feed(self) -> SessionFeed:
         return SessionFeed(self._connected().with_session, self._advise)

@@ -15,6 +15,7 @@ from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from zcluster.base import wire
+from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import (
     VERSION_PROBE,
@@ -29,7 +30,7 @@ from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.loop_connection import LoopConnection
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version
-from zcluster.client.session import CLOSED
+from zcluster.client.session import CLOSED, ClientSession
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.machines.kv.operations import OPERATIONS
@@ -105,6 +106,9 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         connection = self._connected()
         lease.call_soon = connection.call_soon
         connection.with_session(lambda session, _: keep_alive(session, lease))
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        self._connected().with_session(action)
 
     def new_feed(self) -> SessionFeed:
         return SessionFeed(self._connected().with_session, self._advise)

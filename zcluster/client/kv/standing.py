@@ -73,6 +73,7 @@ class KeepAlive(StandingRequest):
                 lease.confirm(self._attempt_times[number])
             else:
                 keeper.lose(lease)
+        keeper.standing.confirm_leader(now)  # the answer has passed a read barrier
         keeper.standing.schedule(now)
 
     def handle_refusal(self, code: int, text: str, now: Nanoseconds) -> bool:

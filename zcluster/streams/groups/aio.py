@@ -19,11 +19,39 @@ from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
+from zcluster.streams.groups.rest import Bell
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient
 
 T = TypeVar("T")
+
+
+class LoopBell(Bell):
+    """The bell of a task, which may run in another event loop at each call."""
+
+    def __init__(self) -> None:
+        self._has_rung = False
+        self._sleeper: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
+
+    def ring(self) -> None:
+        self._has_rung = True
+        if (sleeper := self._sleeper) is not None:
+            loop, woken = sleeper
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(woken.set)
+
+    def clear(self) -> None:
+        self._has_rung = False
+
+    async def wait(self) -> None:
+        woken = asyncio.Event()
+        self._sleeper = asyncio.get_running_loop(), woken
+        try:
+            if not self._has_rung:
+                await woken.wait()
+        finally:
+            self._sleeper = None
 
 
 class AsyncBatch(BaseBatch["AsyncGroup"]):
@@ -56,6 +84,8 @@ class AsyncGroup(BaseGroup):
     ...         await batch.commit()
     """
 
+    _bell_type = LoopBell
+
     def _reset(self) -> None:
         super()._reset()
         self._lock = asyncio.Lock()
@@ -85,8 +115,12 @@ class AsyncGroup(BaseGroup):
         if delivery is None:
             await self.close()
             return None
-        if self._watcher is None or self._watcher.done():
-            self._watcher = asyncio.create_task(_watch_batches(weakref.ref(self), self._stream.client.kv, member))
+        if self._watcher is None or self._watcher.done() or self._watched_rests != member.rests:
+            if self._watcher is not None:
+                self._watcher.cancel()
+            self._watched_rests = member.rests
+            watching = _watch_batches(weakref.ref(self), self._stream.client.kv, member, member.rests)
+            self._watcher = asyncio.create_task(watching)
         return AsyncBatch(self, member, delivery)
 
     async def seek(self, target: admin.SeekTarget) -> int:
@@ -134,7 +168,7 @@ class AsyncGroup(BaseGroup):
             await self._close(error)
 
 
-async def _watch_batches(group: weakref.ref[AsyncGroup], kv: object, member: Member) -> None:
-    """Report the member's slow batches, until this task is cancelled or the group is dropped."""
-    while group() is not None:
+async def _watch_batches(group: weakref.ref[AsyncGroup], kv: object, member: Member, rests: int) -> None:
+    """Report the member's slow batches, until its next rest, this task is cancelled or the group is dropped."""
+    while group() is not None and member.rests == rests:
         await asyncio.sleep(await run_async(kv, member.report_if_slow()))

@@ -19,6 +19,7 @@ from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
+from zcluster.streams.groups.rest import ThreadBell
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -71,6 +72,8 @@ class Group(BaseGroup):
     One thread at a time may consume; any thread may call `stop` or `close`. A pickled or forked copy is a new member.
     """
 
+    _bell_type = ThreadBell
+
     def _reset(self) -> None:
         super()._reset()
         self._lock = threading.RLock()
@@ -110,9 +113,9 @@ class Group(BaseGroup):
         if delivery is None:
             self.close()
             return None
-        if self._watcher_stop is None:
-            self._watcher_stop = threading.Event()
-            arguments = (weakref.ref(self), self._stream.client.kv, member, self._watcher_stop)
+        if self._watcher_stop is None or self._watched_rests != member.rests:
+            self._watcher_stop, self._watched_rests = threading.Event(), member.rests
+            arguments = (weakref.ref(self), self._stream.client.kv, member, member.rests, self._watcher_stop)
             threading.Thread(target=_watch_batches, args=arguments, name="zcluster-group", daemon=True).start()
         return Batch(self, member, delivery)
 
@@ -175,7 +178,7 @@ class Group(BaseGroup):
         self._close(error)
 
 
-def _watch_batches(group: weakref.ref[Group], kv: object, member: Member, stop: threading.Event) -> None:
-    """Report the member's slow batches, until its group is closed or dropped."""
-    while group() is not None and not stop.is_set():
+def _watch_batches(group: weakref.ref[Group], kv: object, member: Member, rests: int, stop: threading.Event) -> None:
+    """Report the member's slow batches, until its next rest or until its group is closed or dropped."""
+    while group() is not None and member.rests == rests and not stop.is_set():
         stop.wait(run(kv, member.report_if_slow()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, ClassVar, Final, Generic, TypeVar, overload
 
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.requests import timeout_ns
@@ -15,6 +15,7 @@ from zcluster.streams.arguments import checked_name, checked_number, checked_sta
 from zcluster.streams.groups.admin import SeekTarget
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Commit, Delivery, Member, Options
+from zcluster.streams.groups.rest import Bell
 from zcluster.streams.handle import BaseStream
 from zcluster.streams.records import Record
 from zcluster.transport import liveness
@@ -103,6 +104,8 @@ class BaseGroup:
         name: The group's name.
     """
 
+    _bell_type: ClassVar[type[Bell]]
+
     def __init__(self, stream: BaseStream, name: str, options: Options) -> None:
         self.name = checked_name(name, "the name of a group")
         check_options(options, stream.name)
@@ -115,7 +118,8 @@ class BaseGroup:
     def _reset(self) -> None:
         """Set up the state that a forked child must not share with its parent."""
         self._forks = liveness.forks
-        self._member = Member(self._stream.client, self._keys, self._options)
+        self._member = Member(self._stream.client, self._keys, self._options, bell=self._bell_type())
+        self._watched_rests = 0  # the member's count when the watcher of slow batches started
 
     def _own_member(self) -> Member:
         if self._forks != liveness.forks:
@@ -125,6 +129,8 @@ class BaseGroup:
     def stop(self) -> None:
         """End the iteration after the current batch, which can still be committed. Safe in a signal handler."""
         self._stopped = True
+        if self._forks == liveness.forks:
+            self._member.bell.ring()
 
     def _is_stopped(self) -> bool:
         return self._stopped

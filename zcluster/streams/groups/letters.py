@@ -24,20 +24,21 @@ from zcluster.streams.records import NewRecords
 ROOT: Final = "zcluster/dead-letters/"
 
 
-def _prefix(stream: str) -> str:
+def prefix_of(stream: str) -> str:
+    """Return the prefix of the letters that are parked for this stream."""
     return f"{ROOT}{quote(stream, safe='')}/"
 
 
 def park(transaction: Any, stream: str, letter: NewRecords, time_ms: int, value_bytes_max: int) -> None:
     """Add the writes that park a letter for `stream` to a transaction."""
-    prefix, payload = f"{_prefix(stream)}{time_ms:015d}-{random_number():x}/", encode_payload(letter)
+    prefix, payload = f"{prefix_of(stream)}{time_ms:015d}-{random_number():x}/", encode_payload(letter)
     for part, start in enumerate(range(0, len(payload), value_bytes_max)):
         transaction.put(f"{prefix}{part:05d}", payload[start : start + value_bytes_max])
 
 
 def deliver(backend: StreamBackend, stream: str) -> Steps[bool]:
     """Append the parked letters, oldest first and each exactly once. Return False if there is no room for all."""
-    while first := (yield partial(_list, _prefix(stream), 1)):
+    while first := (yield partial(_list, prefix_of(stream), 1)):
         if parts := (yield partial(_list, min(first).rpartition("/")[0] + "/", None)):
             try:
                 yield partial(_move, backend, stream, parts)

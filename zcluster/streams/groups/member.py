@@ -2,6 +2,9 @@
 
     join --> refresh --> fetch --> hand out a batch --> commit, or count a failure --> ... --> leave
                 ^  twice a second, between batches: balance, notice a seek, move past other partitions' records
+                '- once neither the keys nor the stream have changed for a whole round: sleep until one does (`rest`)
+
+A busy group is polled, because a watch would wake every member for every commit.
 
 A member has at most one batch outstanding. In the background it only keeps its lease alive and reports a slow batch,
 so that its other partitions need not wait.
@@ -22,7 +25,7 @@ from zcluster.base.wire import TTL_MS_MAX
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
 from zcluster.coordination.claims import holder_name
-from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, is_outage
+from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
 from zcluster.errors import (
     Closed,
     Compacted,
@@ -51,6 +54,7 @@ from zcluster.streams.groups.layout import (
     split,
 )
 from zcluster.streams.groups.partition import UNKNOWN, Partition, backoff_s, pause_s
+from zcluster.streams.groups.rest import Bell, Rest, ThreadBell
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
 
@@ -113,7 +117,12 @@ class Commit(NamedTuple):
 
 
 class Member:
-    """Not thread-safe: the handle runs one recipe at a time."""
+    """Not thread-safe: the handle runs one recipe at a time.
+
+    Attributes:
+        bell: Ends the member's sleep. It must suit the driver of the recipes; the default is for threads.
+        rests: Counts the rests that have begun. There is no outstanding batch at the start of one.
+    """
 
     def __init__(
         self,
@@ -122,7 +131,10 @@ class Member:
         options: Options,
         clock: Callable[[], float] = time.monotonic,
         host: Host | None = None,
+        bell: Bell | None = None,
     ) -> None:
+        self.bell = bell or ThreadBell()
+        self.rests = 0
         self._client = client
         self._keys = keys
         self._options = options
@@ -141,6 +153,8 @@ class Member:
         self._has_moved = False
         self._was_slow = False  # since the last refresh
         self._refresh_at = -math.inf
+        self._is_quiet = False  # the last refresh has found no change, and no record has arrived since
+        self._rest: Rest | None = None
         self._outstanding: Delivery | None = None
 
     @property
@@ -166,17 +180,27 @@ class Member:
         """Move the group. This member then follows it, even to a new stream. May run beside the other recipes."""
         offset = yield from admin.seek(self._backend, self._keys, target, self._options.partitions)
         self._has_moved = True
+        self.bell.ring()
         return offset
 
     # -- handing out batches ------------------------------------------------------------------------------------------
     def next_batch(self, timeout: float, stop: Callable[[], bool]) -> Steps[Delivery | None]:
-        """Wait for a batch, also through outages. Return None once `stop()` is true. Raises: Timeout, Compacted."""
+        """Wait for a batch, also through outages. Return None once `stop()` is true, for which the bell must ring.
+
+        Raises: Timeout, Compacted.
+        """
         deadline = self._clock() + timeout
+        may_rest = timeout >= REFRESH_S  # a shorter call could end before the notice of an earlier append arrives
         while not stop():
             try:
-                if (delivery := (yield from self._turn(deadline))) is not None:
+                if may_rest and self._rest is not None and (yield from self._sleep(self._rest, deadline, stop)):
+                    pass
+                elif (delivery := (yield from self._turn(deadline))) is not None:
                     return delivery
+                elif may_rest and self._is_quiet and self._clock() >= self._refresh_at:
+                    yield from self._begin_rest()
             except Error as error:
+                self._is_quiet = False
                 if not (is_outage(error) or isinstance(error, Unknown | LeaseExpired)):
                     yield from self._pause_before(error, deadline)
                     raise
@@ -195,6 +219,7 @@ class Member:
             yield Sleep(max(0, min(backoff_s(self._errors), ERROR_PAUSE_S_MAX, deadline - self._clock())))
 
     def _turn(self, deadline: float) -> Steps[Delivery | None]:
+        self._end_rest()
         if self._has_moved:
             self._has_moved = False
             self._forget(self._held.values())
@@ -260,6 +285,7 @@ class Member:
             except Compacted as error:
                 yield from self._report_gap(first, error)
                 return
+            self._is_quiet &= not page.records
             records = split(page.records, settings)
             for held in unserved:
                 held.accept(page, records[held.number])
@@ -283,6 +309,48 @@ class Member:
                 first=error.first,
                 end=error.end,
             ) from None
+
+    # -- resting ------------------------------------------------------------------------------------------------------
+    def _begin_rest(self) -> Steps[None]:
+        """Ask for a notice of each event that needs this member, unless there has been one since the last refresh."""
+        assert self._state is not None
+        self._is_quiet = False
+        revision = yield from current_revision()
+        if (yield from admin.read_state(self._keys)).values != self._state.values:
+            return
+        yield from self._deliver_letters()
+        if self._has_parked or self._has_moved or not self._lease.alive:  # room for letters is not announced
+            return
+        prefixes = [self._keys.prefix]
+        if self._options.dead_letters is not None:
+            prefixes.append(letters.prefix_of(self._options.dead_letters))
+        rest = Rest(self.bell)
+        for cursor in {held.cursor for held in self._held.values() if not held.pending}:
+            if not self._backend.notify_of_record(self._keys.stream, cursor, self._settings.stream_id, rest):
+                return
+        rest.watch(self._client.kv.backend, prefixes, revision)
+        self._rest = rest
+        self.rests += 1
+
+    def _sleep(self, rest: Rest, deadline: float, stop: Callable[[], bool]) -> Steps[bool]:
+        """Go on with a rest, which may span calls. Return False if it is over, and True at the deadline or a stop."""
+        retry_at = min((held.retry_at for held in self._held.values() if held.pending), default=math.inf)
+        while True:
+            self.bell.clear()
+            now = self._clock()
+            if rest.keys_have_changed or self._has_moved or not self._lease.alive or now >= retry_at:
+                return False
+            if rest.has_record:  # the keys are as they were, so the record need not wait for a refresh
+                self._refresh_at, self._letters_at = now + REFRESH_S, now + LETTERS_S
+                return False
+            if now >= deadline or stop():
+                return True
+            yield Sleep(min(deadline, retry_at) - now, self.bell)
+
+    def _end_rest(self) -> None:
+        rest, self._rest = self._rest, None
+        if rest is not None:
+            rest.close()
 
     # -- slow batches -------------------------------------------------------------------------------------------------
     def report_if_slow(self) -> Steps[float]:
@@ -320,6 +388,7 @@ class Member:
         self._forget(self._held.values())
         self._host.show_life()
         self._lease = yield lambda kv, seconds: kv.lease(self._ttl, timeout=seconds)
+        self._lease.on_lost(self.bell.ring)
 
     def _lengthen_lease(self, delivery: Delivery) -> None:
         """Ask for a ttl that outlasts a batch which was lost with the lease, or members would take it in turns."""
@@ -337,6 +406,7 @@ class Member:
         if not state.belongs_to(self._settings.stream_id):
             self._forget(self._held.values())
             raise (yield from self._deletion_error())
+        is_unchanged = self._state is not None and state.values == self._state.values
         self._adopt(state)
         me = self._lease.id
         if me not in state.members:
@@ -359,6 +429,7 @@ class Member:
             yield from self._announce(replace(state.members[me], requests=requests[me] + 1))
         if forgotten:  # this member's notice of a slow batch may have counted until it took them again
             return False
+        self._is_quiet = is_unchanged and not self._was_slow and None not in state.holders  # see `balance.GRACE_S`
         self._was_slow = False
         self._refresh_at = self._clock() + REFRESH_S
         return True
@@ -440,6 +511,7 @@ class Member:
         If the cluster cannot be reached, the partitions become free when the lease expires.
         """
         lease, self._lease = self._lease, None
+        self._end_rest()
         try:
             with suppress(Error):
                 if (delivery := self._outstanding) is not None:
@@ -672,7 +744,7 @@ class Member:
         for partition in list(partitions):
             if self._held.get(partition.number) is partition:
                 del self._held[partition.number]
-        self._refresh_at = -math.inf
+        self._refresh_at, self._is_quiet = -math.inf, False
 
     def _partition(self, state: GroupState, number: int, holder: Holder) -> Partition:
         """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""

@@ -1,0 +1,90 @@
+"""Idle readers of one client share a standing request, which wakes them for every outcome but an empty page."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.client.session_driver import Driver
+from zcluster.base import wire
+from zcluster.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetched
+from zcluster.streams.tails import Tail, wait_at
+
+TAIL = Tail("orders", 7, 3)
+EMPTY = Fetched(7, 0, 3, 3)
+
+
+class Sleeper:
+    def receive(self, answer: None) -> None:
+        raise AssertionError("only the connection delivers notices")
+
+
+@pytest.fixture
+def driver() -> Driver:
+    driver = Driver()
+    driver.leader(1, 1)
+    return driver
+
+
+def sleep(driver: Driver, count: int = 1) -> list[Sleeper]:
+    sleepers = [Sleeper() for _ in range(count)]
+    for sleeper in sleepers:
+        wait_at(driver.session, TAIL, sleeper, driver.now)
+    driver.flush()
+    return sleepers
+
+
+def only_request(driver: Driver, replica: int = 1, wait_ms: int = STANDING_WAIT_MS) -> int:
+    ((to, kind, number, body),) = driver.sends()
+    assert (to, kind, wire.decode(body)) == (replica, wire.FETCH, ["orders", 7, 3, None, wait_ms])
+    return number
+
+
+def woken(driver: Driver) -> set[object]:
+    return {receiver for receiver, _ in driver.session.standing.notices}
+
+
+@pytest.mark.parametrize("answer", [Fetched(7, 0, 4, 3), Fetched(0, 0, 0, None), ["malformed"]])
+def test_a_hundred_sleepers_cost_one_request_for_each_wait(driver: Driver, answer: object) -> None:
+    sleepers = sleep(driver, 100)
+    for _ in range(3):
+        driver.advance(STANDING_WAIT_MS)
+        driver.receive(1, wire.RESULT, only_request(driver), EMPTY)
+    assert not woken(driver)
+    driver.receive(1, wire.RESULT, only_request(driver), answer)
+    assert woken(driver) == set(sleepers)
+    assert not driver.session.standing.in_flight()
+
+
+def test_the_request_lapses_without_sleepers(driver: Driver) -> None:
+    sleep(driver)
+    driver.receive(1, wire.RESULT, only_request(driver), EMPTY)
+    assert not driver.session.standing.in_flight()
+    sleep(driver)
+    only_request(driver)
+
+
+def test_a_new_leader_is_asked_at_once_and_a_lost_answer_again(driver: Driver) -> None:
+    sleep(driver)
+    only_request(driver)
+    driver.leader(2, 2)
+    only_request(driver, replica=2)
+    driver.advance(STANDING_WAIT_MS + 1_000)
+    only_request(driver, replica=2)
+
+
+def test_a_leader_of_an_earlier_release_gets_shorter_waits(driver: Driver) -> None:
+    sleepers = sleep(driver)
+    refusal = [wire.E_BAD_ARGUMENTS, "not a request for records"]
+    driver.receive(1, wire.FAILED, only_request(driver), refusal)
+    driver.advance(500)
+    driver.receive(1, wire.RESULT, only_request(driver, wait_ms=WAIT_MS_MAX), EMPTY)
+    assert not woken(driver)
+    driver.receive(1, wire.FAILED, only_request(driver, wait_ms=WAIT_MS_MAX), refusal)
+    assert woken(driver) == set(sleepers)
+
+
+@pytest.mark.parametrize("end", [lambda session: session.close(), lambda session: session.switch_cluster("restored")])
+def test_a_closed_client_and_a_replaced_cluster_wake_the_sleepers(driver: Driver, end) -> None:
+    sleepers = sleep(driver)
+    end(driver.session)
+    assert woken(driver) == set(sleepers)

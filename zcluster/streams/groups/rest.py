@@ -1,0 +1,100 @@
+"""The notices that wake an idle member.
+
+    a record at its offset    StreamBackend.notify_of_record --> Rest --+
+    a change of its keys      a watch of the store ------------> Rest --+--> Bell --> the member's `Sleep` ends
+    a stop, a seek, the loss of its lease ------------------------------+
+
+A notice carries no data. It sets a flag and then rings the bell, and the member clears the bell before it reads the
+flags, so none is lost. An error is a notice too: the member's next request raises it, or shows that it has passed.
+"""
+
+from __future__ import annotations
+
+import queue
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from zcluster.client.kv.backend import BaseBackend
+from zcluster.client.kv.watch import Feed, Reader
+
+
+class Bell(ABC):
+    """The `wakeup` of a `steps.Sleep`, for one sleeper. Unlike an event, it is safe to ring in a signal handler."""
+
+    @abstractmethod
+    def ring(self) -> None:
+        """End the current or the next sleep. For any thread."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Forget the earlier rings."""
+
+
+class ThreadBell(Bell):
+    """The bell of a thread. `SimpleQueue.put` is reentrant, whereas `Event.set` takes a lock."""
+
+    def __init__(self) -> None:
+        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    @property
+    def has_rung(self) -> bool:
+        return not self._rings.empty()
+
+    def ring(self) -> None:
+        self._rings.put(None)
+
+    def clear(self) -> None:
+        while self.has_rung:
+            self._rings.get()
+
+    def wait(self, seconds: float) -> None:
+        with suppress(queue.Empty):
+            self._rings.get(timeout=seconds)
+
+
+class _FirstChange(Reader):
+    """A watch that only rings at its first answer."""
+
+    def __init__(self, feed: Feed, prefix: str, revision: int, bell: Bell) -> None:
+        super().__init__(feed, prefix, revision)
+        self.has_answer = False
+        self._bell = bell
+        self._ask()
+
+    def receive(self, answer: Any) -> None:
+        if not self.closed:
+            self.has_answer = True
+            self._bell.ring()
+
+
+class Rest:
+    """The notices of one sleep.
+
+    Attributes:
+        has_record: The stream may have a new record.
+    """
+
+    def __init__(self, bell: Bell) -> None:
+        self.has_record = False
+        self._bell = bell
+        self._watches: list[_FirstChange] = []
+
+    def receive(self, answer: None) -> None:
+        """Take the notice of a record."""
+        self.has_record = True
+        self._bell.ring()
+
+    def watch(self, store: BaseBackend, prefixes: Iterable[str], revision: int) -> None:
+        """Also wake for changes of these keys after `revision`. Raises: Closed."""
+        self._watches += (_FirstChange(store.new_feed(), prefix, revision, self._bell) for prefix in prefixes)
+
+    @property
+    def keys_have_changed(self) -> bool:
+        return any(watch.has_answer for watch in self._watches)
+
+    def close(self) -> None:
+        """End the watches. The wait for a record ends when this object is dropped."""
+        for watch in self._watches:
+            watch.close()

@@ -1,0 +1,92 @@
+"""Standing requests that wait at the end of a stream, for readers that sleep until it has a new record. Pure.
+
+All receivers of one client that wait at the same offset share one FETCH. It is renewed each time that the leader
+answers without a record, and lapses when no receiver is left. So the leader never holds abandoned duplicates.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+import msgspec
+
+from zcluster.base import wire
+from zcluster.base.types import MS, Nanoseconds
+from zcluster.client.session import ClientSession
+from zcluster.client.standing import Receiver, StandingRequest, StandingRequests, StandingSource
+from zcluster.errors import Error
+from zcluster.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetch, Fetched
+
+
+class Tail(NamedTuple):
+    """The end of a stream, as a reader knows it."""
+
+    name: str
+    stream_id: int
+    offset: int
+
+
+class TailWaits(StandingSource):
+    """The receivers of one client, by the tail at which they wait."""
+
+    def __init__(self, standing: StandingRequests) -> None:
+        super().__init__(standing)
+        self.receivers: dict[Tail, WeakSet[Receiver]] = {}
+
+
+class TailRequest(StandingRequest):
+    """One read at a tail. Every outcome but an empty page wakes the receivers, which then read for themselves."""
+
+    __slots__ = ("_tail", "_wait_ms", "_waits")
+
+    def __init__(self, waits: TailWaits, tail: Tail, wait_ms: int) -> None:
+        super().__init__(wire.FETCH, b"", 0)
+        self._waits = waits
+        self._tail = tail
+        self._wait_ms = wait_ms
+
+    def sent(self, now: Nanoseconds) -> None:
+        super().sent(now)
+        self.retry_at += self._wait_ms * MS
+        self.body = wire.encode(Fetch(self._tail.name, self._tail.stream_id, self._tail.offset, None, self._wait_ms))
+
+    def is_valid_answer(self, answer: Any) -> bool:
+        return type(answer) is list
+
+    def handle_answer(self, answer: Any, number: int, now: Nanoseconds) -> TailRequest | None:
+        if self._waits.receivers[self._tail] and self._is_empty(answer):
+            return TailRequest(self._waits, self._tail, self._wait_ms)
+        self._wake_receivers()
+        return None
+
+    def _is_empty(self, answer: Any) -> bool:
+        try:
+            page = msgspec.convert(answer, Fetched)
+        except msgspec.ValidationError:
+            return False
+        return page.start == page.end == self._tail.offset
+
+    def handle_refusal(self, code: int, text: str, now: Nanoseconds) -> bool:
+        if self._wait_ms > WAIT_MS_MAX:  # a leader of an earlier release holds no request that long
+            self._wait_ms = WAIT_MS_MAX
+            return True
+        self._wake_receivers()
+        return False
+
+    def handle_error(self, error: Error) -> None:
+        self._wake_receivers()
+
+    def _wake_receivers(self) -> None:
+        for receiver in self._waits.receivers.pop(self._tail):
+            self._waits.standing.notify(receiver, None)
+
+
+def wait_at(session: ClientSession, tail: Tail, receiver: Receiver, now: Nanoseconds) -> None:
+    """See `StreamBackend.notify_of_record`. Raises: Closed."""
+    session.check_open()
+    waits = session.standing.source(TailWaits)
+    if tail not in waits.receivers:
+        waits.receivers[tail] = WeakSet()
+        session.start(TailRequest(waits, tail, STANDING_WAIT_MS), now)
+    waits.receivers[tail].add(receiver)
