@@ -180,6 +180,7 @@ class ClientSocket:
         self.dropped = 0
         self.unsent = 0
         self._met = 0
+        self._announcement: tuple[bytes, bytes] | None = None  # the latest
         self._admission = admission
         self._unpack = wire.HEAD.unpack
         self._paths: dict[bytes, str] = {}  # client identity -> datagram address
@@ -192,6 +193,8 @@ class ClientSocket:
         for parts in self.inbox.receive(limit):
             if len(parts) == 2 and not parts[1]:  # the probe of a client that has just connected
                 self._remember(parts[0])
+                if self._announcement is not None:  # after a restart, its waiting requests must be sent again
+                    self.send(parts[0], *self._announcement)
                 continue
             if len(parts) != 3 or len(parts[1]) != wire.HEAD_BYTES or len(parts[2]) > wire.FRAME_BYTES_MAX:
                 self.dropped += 1
@@ -271,7 +274,8 @@ class ClientSocket:
                     os.unlink(path)
 
     def announce(self, head: bytes, body: bytes) -> None:
-        """Send a message to every known client that is still connected."""
+        """Send a message to every known client that is still connected, and to those that connect later."""
+        self._announcement = head, body
         for client in list(self.known):
             self.send(client, head, body)
 

@@ -147,6 +147,22 @@ def test_client_socket_forgets_disconnected(context: zmq.Context[zmq.Socket[byte
     server.close()
 
 
+def test_a_client_that_connects_later_gets_the_last_announcement(
+    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path
+) -> None:
+    server, head = ClientSocket(context, bind=f"ipc://{tmp_path}/c"), wire.pack_head(wire.LEADER, 0)
+    server.announce(head, b"old")
+    server.announce(head, b"new")
+    with make_socket(context, zmq.DEALER, connect=f"ipc://{tmp_path}/c", probe=True) as client:
+        assert client.poll(WATCHDOG_MS, zmq.POLLOUT)
+        while not server.known:
+            assert server.socket.poll(WATCHDOG_MS)
+            server.receive(10)
+        assert client.poll(WATCHDOG_MS)
+        assert client.recv_multipart() == [head, b"new"]
+    server.close()
+
+
 @pytest.mark.shows(mistake="an ipc path has 107 bytes")
 def test_too_long_ipc_path_is_refused() -> None:
     with pytest.raises(PathTooLong, match="allows 107"):
