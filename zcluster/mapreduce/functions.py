@@ -5,8 +5,9 @@ times faster than a named one. A key with many values has several records. Jobs 
 records, so these have two short forms: a single value stands without a list, and a key that is a `str` stands as "",
 because the encoded key holds its text.
 
-A job with a `fold` folds each number into its key's running value at once. Other values wait in the buffer, packed, and
-the fold serves as their combiner. They must be copied anyway, and as live objects they would have no known size.
+A map task with a `fold` folds each value into its key's running value at once, while all are small numbers or None.
+From the first other value on, it collects packed values in lists, and the fold serves as their combiner. Such values
+must be copied anyway, and as live objects they would have no known size.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from zcluster.mapreduce import files, job
 from zcluster.mapreduce.batches import Batch, short_repr
 from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.files import Extent
-from zcluster.mapreduce.folding import Fold, fold_values
+from zcluster.mapreduce.folding import Fold, check_associative, fold_values
 from zcluster.mapreduce.groups import SMALL_BITS, SMALL_TYPES, VALUE_BYTES, StoredValues, cut, pack, unpack
 from zcluster.mapreduce.job import Job, Task
 from zcluster.mapreduce.keys import encode_key
@@ -132,13 +133,13 @@ class _MapBuffer:
         self._encoded_keys: list[bytes] = []  # of the keys that are not strings, in the order of `_groups`
         self._room = job.BUFFER_BYTES
         self._has_sized_values = False
+        self._is_folding = fold is not None  # `_groups` holds running values, which are not packed yet
 
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
         mapper, groups, room, dumps = self._mapper, self._groups, self._room, self._task.codec.dumps
         fold, find, add_encoded = self._fold, groups.get, self._encoded_keys.append
-        last_small = _ABSENT
-        foldable = None  # the type of running value that the current value is folded into at once
+        is_folding, last_small = self._is_folding, None
         position = 0
         try:
             for position, item in enumerate(items):  # noqa: B007
@@ -156,53 +157,58 @@ class _MapBuffer:
                     if value is not last_small:  # often every value is the same 1
                         kind = type(value)
                         if (kind is int and value.bit_length() <= SMALL_BITS) or kind in SMALL_TYPES:
-                            last_small, foldable = value, None if fold is None else kind
+                            last_small = value
                             room -= VALUE_BYTES
                         else:
                             if kind is not str:
                                 value = dumps(value)
-                            last_small, foldable = _ABSENT, None
                             room -= VALUE_BYTES + len(value)
-                            self._has_sized_values = True
+                            if is_folding:
+                                self._pack_running_values()
+                            self._has_sized_values, self._is_folding, is_folding = True, False, False
                     try:
                         values = find(key, _ABSENT)
                     except TypeError:  # not hashable
                         encode_key(key)
                         raise
-                    if type(values) is foldable:
+                    if values is _ABSENT:
+                        if type(key) is str:
+                            room -= KEY_BYTES + KEY_WEIGHT * len(key)
+                        else:
+                            add_encoded(encoded := encode_key(key))
+                            room -= KEY_BYTES + KEY_WEIGHT * len(encoded)
+                        groups[key] = value
+                    elif is_folding:
                         try:
-                            value = fold(values, value)  # type: ignore[misc]
+                            groups[key] = fold(values, value)  # type: ignore[misc]
                         except Exception as error:
                             error.add_note(f"while folding the key {short_repr(key)}")
                             raise
-                        if type(value) is not float and (type(value) is not int or value.bit_length() > SMALL_BITS):
-                            value = self._pack(value)
-                            room -= length_hint(value)
-                        groups[key] = value
                     elif type(values) is list:
                         values.append(value)
-                    elif values is not _ABSENT:
-                        groups[key] = [values, value]
-                    elif type(key) is str:
-                        groups[key] = value
-                        room -= KEY_BYTES + KEY_WEIGHT * len(key)
+                        room -= REFERENCE_BYTES
                     else:
-                        add_encoded(encoded := encode_key(key))
-                        groups[key] = value
-                        room -= KEY_BYTES + KEY_WEIGHT * len(encoded)
-                    room -= REFERENCE_BYTES
+                        groups[key] = [values, value]
                     if room < 0:
-                        room = self._make_room()
+                        room, is_folding = self._make_room(), self._is_folding
         except Exception as error:
             error.add_note(f"while mapping {locate(position)}")
             raise
-        self._room = room
+        self._room = room - REFERENCE_BYTES * len(items)  # so running values that grow are measured now and then
 
     def _pack(self, value: Any) -> Any:
         packed = pack(value, self._task.codec)
         if type(packed) is str or type(packed) is bytes:
-            self._has_sized_values = True
+            self._has_sized_values, self._is_folding = True, False
         return packed
+
+    def _pack_running_values(self) -> None:
+        """Small numbers stay as they are. After any other result of the fold, values are collected in lists."""
+        assert self._fold is not None
+        for key, value in self._groups.items():
+            if type(value) is not int or value.bit_length() > SMALL_BITS:
+                self._groups[key] = self._pack(value)
+        check_associative(self._fold, next(filter(None, self._groups.values()), 0))
 
     def _make_room(self) -> int:
         """Combine, and spill unless that has freed most of the buffer. Return the free bytes."""
@@ -233,6 +239,9 @@ class _MapBuffer:
 
     def combine(self) -> None:
         combine, codec = self._combine, self._task.codec
+        if self._is_folding:
+            self._pack_running_values()
+            return
         if combine is None:
             return
         for key, values in self._groups.items():

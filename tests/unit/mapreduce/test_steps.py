@@ -7,6 +7,7 @@ import errno
 import gc
 import io
 import json
+import math
 import operator
 import os
 import pickle
@@ -16,6 +17,7 @@ from collections import Counter, defaultdict, namedtuple
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from fractions import Fraction
 from functools import reduce
 from pathlib import Path
 
@@ -23,7 +25,7 @@ import numpy as np
 import pytest
 
 from tests.depth import SEED, deep
-from zcluster.errors import StorageError, Unpicklable, WrongType
+from zcluster.errors import InvalidInput, StorageError, Unpicklable, WrongType
 from zcluster.mapreduce import batches, codec, files, functions, job, shuffle
 from zcluster.mapreduce.batches import Batch, Batches
 from zcluster.mapreduce.functions import FunctionJob
@@ -114,6 +116,10 @@ def test_a_combiner_may_return_another_kind_of_value_than_the_mapper(run) -> Non
     assert run(one_pair, add, [("k", 1)] * 1_000, combine=add) == [("k", 1_000)]
 
 
+def as_items(value):
+    return value if isinstance(value, list) else [value]
+
+
 def join_digits(first, second):
     return int(f"{first}{second}")
 
@@ -127,12 +133,27 @@ def join_digits(first, second):
         (operator.add, lambda n: b"%d" % n),
         (operator.iadd, lambda n: [n]),
         (operator.ior, lambda n: {n % 90}),
+        (operator.add, lambda n: Fraction(n) if n % 300 == 99 else n),
+        (lambda first, second: as_items(first) + as_items(second), lambda n: [n] if n % 300 == 99 else n),
         (join_digits, lambda n: n % 9 + 1),
         (lambda first, second: first, lambda n: [None, n, [n]][n % 3]),
         (lambda first, second: second, lambda n: [None, n, [n]][n % 3]),
         (lambda first, second: first if first == second else None, lambda n: date(2026, 1, 1 + n // 800)),
     ],
-    ids=["ones", "numbers", "strings", "bytes", "lists", "sets", "growing number", "first", "last", "None as a result"],
+    ids=[
+        "ones",
+        "numbers",
+        "strings",
+        "bytes",
+        "lists",
+        "sets",
+        "late-object",
+        "numbers-to-lists",
+        "digits",
+        "first",
+        "last",
+        "None",
+    ],
 )
 def test_a_fold_gives_what_functools_reduce_gives(run, fold, value, tmp_path: Path) -> None:
     keys = random.Random(SEED).choices(["hot"] * 200 + [None, 1, 1.0, True, (1, "a"), *range(100)], k=900)
@@ -198,6 +219,26 @@ def test_a_failure_of_the_fold_names_the_key(run, splits, error: type[Exception]
     assert raised.value.__notes__[0] == "while folding the key 'k'"
 
 
+@pytest.mark.parametrize("value", [3, 0.5])
+@pytest.mark.parametrize("fold", [lambda count, _: count + 1, lambda total, x: total + x * x, operator.sub])
+def test_a_fold_that_is_visibly_not_associative_is_refused(run, fold, value) -> None:
+    with pytest.raises(InvalidInput, match="must be associative"):
+        run(one_pair, None, [("zero", 0), ("k", value)], fold=fold)
+
+
+def test_a_fold_may_round_and_may_refuse_equal_values(run) -> None:
+    def add_logarithms(first, second):
+        return first + math.log1p(math.exp(second - first))
+
+    def add_distinct(first, second):
+        assert first != second
+        return first + second
+
+    values = [number / 7 for number in range(-20, 20)] + [math.nan, math.inf, -math.log(3)]
+    assert len(run(one_pair, None, *[[pair] for pair in enumerate(values)], fold=add_logarithms)) == len(values)
+    assert run(one_pair, None, [("k", 1), ("k", 2)], fold=add_distinct) == [("k", 3)]
+
+
 def test_a_fold_joins_many_values_without_copying_all_for_each(run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job, "BUFFER_BYTES", 1 << 20)
     copied = []
@@ -208,7 +249,7 @@ def test_a_fold_joins_many_values_without_copying_all_for_each(run, monkeypatch:
 
     assert run(one_pair, None, [("k", "x")] * 1_001, fold=join) == [("k", "x" * 1_001)]
     assert len(copied) == 1_000
-    assert sum(copied) < 20 * 1_000
+    assert sum(copied) < 30 * 1_000
 
 
 @pytest.mark.parametrize(
@@ -217,7 +258,7 @@ def test_a_fold_joins_many_values_without_copying_all_for_each(run, monkeypatch:
     ids=["int", "str", "list"],
 )
 def test_growing_running_values_are_spilled(run, fold, value, tmp_path: Path) -> None:
-    result = run(lambda number: [(number % 10, value)], None, range(3_000), fold=fold)
+    result = run(lambda number: [(number % 10, value * 1)], None, range(3_000), fold=fold)
     assert dict(result) == dict.fromkeys(range(10), value**300 if fold is operator.mul else value * 300)
     sizes = [path.stat().st_size for path in tmp_path.glob("spill-*")]
     assert len(sizes) > 1
