@@ -172,6 +172,7 @@ class Core(ABC):
 
         self._outbox = Outbox()
         self._reported_configuration = base
+        self._is_drained = False  # `ready` has nothing to return before the next input
 
     def _begin(self, recovered: Recovered, *, alone: bool) -> None:
         """Set the first election deadline. `alone`: no other replica can ever have led."""
@@ -257,6 +258,7 @@ class Core(ABC):
         assert meta.index <= self.handed_index, "a checkpoint of entries that were never given out"
         if self.snapshot is not None and meta.index <= self.snapshot.index:
             return
+        self._is_drained = False
         self.snapshot = meta
         self._compact(meta.index)
 
@@ -277,6 +279,7 @@ class Core(ABC):
         log = self.log
         if not log.loads.finish(load):
             return True
+        self._is_drained = False
         if self.leadership is not None:
             self.leadership.replication_due = True
         if load.first <= log.base_index:
@@ -346,6 +349,8 @@ class Core(ABC):
     # -- outputs -------------------------------------------------------------------------------------------------------
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
+        if self._is_drained:
+            return None
         leadership = self.leadership
         if leadership is not None:
             if leadership.rounds.reads_due and self.commit_index >= leadership.term_start:
@@ -360,6 +365,7 @@ class Core(ABC):
             bytes_max = COMMITTED_BATCHES_MAX * self.settings.batch_bytes_max
             committed = log.fetch(self.handed_index + 1, limit + 1, bytes_max) or []
             self.handed_index += len(committed)
+        self._is_drained = self.handed_index >= limit
         if committed or write is not None:
             self._unload(limit)
         loads = log.loads.take() if log.loads else ()
@@ -413,6 +419,8 @@ class Core(ABC):
     # -- which messages count ------------------------------------------------------------------------------------------
 
     def _observe(self, now: Nanoseconds) -> None:
+        """Note that an input has arrived at `now`."""
+        self._is_drained = False
         if now > self.now:
             self.now = now
 

@@ -138,8 +138,8 @@ class LeaderDuty(ABC, Generic[S]):
         """Answer a request, or park it and return None. Raises: NotLeader, Busy, InvalidInput, which refuse it."""
         return failure(waiter, f"unknown request kind {kind}")
 
-    def clients_to_probe(self, requests: Sequence[tuple[bytes, int, int, bytes]]) -> set[bytes]:
-        """Return the clients whose connections should be checked before these requests are handled."""
+    def clients_to_probe(self, kind: int) -> set[bytes]:
+        """Return the clients to check for a closed connection before a request other than a read or write."""
         return set()
 
     def drop_clients(self, gone: set[bytes], now: Nanoseconds) -> None:

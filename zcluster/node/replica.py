@@ -487,16 +487,23 @@ class Replica:
         messages, self._out.messages = self._out.messages, []
         return messages
 
-    def needs_turn(self, now: Nanoseconds) -> bool:
-        """Return whether a turn is needed after `persisted` and `take_messages`.
+    def take_replies(self) -> list[tuple[bytes, bytes, bytes]]:
+        """Take the replies that `resume_turn` has produced, to send them ahead of `finish_turn`."""
+        replies, self._out.replies = self._out.replies, []
+        return replies
 
-        Usually it is not: a leader still waits for a follower, and a follower has already answered.
+    def resume_turn(self, now: Nanoseconds) -> bool:
+        """Apply and answer what `persisted` has committed. Return whether there is work for `finish_turn`.
+
+        With several nodes there usually is none: a leader still waits for a follower, and a follower has answered.
         """
         ready = self._next_ready()
-        if ready is not None:
-            self.now = now
-            self._take_ready(ready, None, None)
-        return ready is not None or (bool(self._committed) and now >= self._apply_at and not self._awaits_files())
+        if ready is None:
+            return False
+        self.now = now
+        self._take_ready(ready, None, None)
+        self._drain(None, None)
+        return True
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         self.core.peer_lost(replica, incarnation, now)
@@ -597,7 +604,20 @@ class Replica:
 
     # -- the turn -----------------------------------------------------------------------------------------------------
     def turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
-        """Let all inputs take effect. Call this after each batch of inputs."""
+        """Let all inputs take effect. Call this, or its two halves, after each batch of inputs."""
+        self._advance(now, wall_ms)
+        return self.finish_turn(now, wall_ms)
+
+    def begin_turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
+        """Do the half of a turn that callers wait for: propose, replicate, apply and answer.
+
+        The loop can carry out these effects, and even sync the log, before it calls `finish_turn`.
+        """
+        self._advance(now, wall_ms)
+        out, self._out = self._out, Effects(self._name_of)
+        return out
+
+    def _advance(self, now: Nanoseconds, wall_ms: int) -> None:
         self.now = now
         core, reads, digests = self.core, self._reads, self.digests
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
@@ -615,6 +635,11 @@ class Replica:
             self._redirect([waiter for waiter, _ in reads.ask(core, now)])
             reads.retry(self._answer_read)
         self._drain(None, None)
+
+    def finish_turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
+        """Do the other half of a turn: the duties, changes of the members, checkpoints and digests."""
+        self.now = now
+        core, digests = self.core, self.digests
         if core.is_leader:
             self._run_duties(Stage.AFTER_READS, wall_ms)
         while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window

@@ -1,7 +1,9 @@
 """The event loop of a replica process: the only place where its sockets, its disk threads and the clock meet.
 
-    poll once -> drain many (peers, clients, snapshots, wake-ups) -> sample the clock -> feed the replica -> one `turn`
-    -> carry out its effects: messages to peers first, then the disk, then replies
+    poll once -> drain many (peers, clients, snapshots, wake-ups) -> sample the clock -> feed the replica
+    -> `begin_turn`: messages to peers first, then the disk, then replies -> `finish_turn` and the loop's own upkeep
+
+Callers wait only for the first half of a turn. The second half runs while peers and clients work on its output.
 
 One thread at a time runs the loop and owns all sockets. It syncs the log by itself, after the messages to peers have
 left; while a sync takes long, another one runs the loop (see `watchdog`). Helper threads touch files only: one tidies
@@ -48,8 +50,9 @@ from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
 from zcluster.text import engine_words as words
-from zcluster.transport.links import ClientRequest, Envelope
+from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import Inbox
+from zcluster.transport.waiting import AdaptiveSpin
 
 PEERS_A_TURN: Final = 512
 CLIENTS_A_TURN: Final = 1024
@@ -83,9 +86,10 @@ class Poller:
         self._sources = sources
         self._poller = platform.open_poller()
         self._inboxes: list[Inbox] = []
+        self._spin = AdaptiveSpin()
 
-    def poll(self, due: Nanoseconds) -> tuple[Collection[int], Nanoseconds]:
-        """Wait until a descriptor is readable, but no longer than `due`.
+    def poll(self, due: Nanoseconds, *, spin: bool = False) -> tuple[Collection[int], Nanoseconds]:
+        """Wait until a descriptor is readable, but no longer than `due`. With `spin`, poll briefly before sleeping.
 
         Return the readable descriptors, and how late the wake-up was if that exceeds LATE, or else 0.
         """
@@ -97,7 +101,10 @@ class Poller:
         for inbox in self._inboxes:
             if inbox.used and inbox.is_unread():
                 ready[inbox.fd], timeout_ms = select.POLLIN, 0
-        ready.update(self._look(timeout_ms))
+        if spin and timeout_ms:
+            ready.update(self._spin.poll(self._poller, timeout_ms * MS, began))
+        else:
+            ready.update(self._look(timeout_ms))
         overslept = time.monotonic_ns() - began - timeout_ms * MS
         if overslept <= LATE:
             return ready, 0
@@ -188,7 +195,7 @@ class Server:
         self._process_fds: set[int] = set()  # readable when a peer has exited
         self._death_seen = False
         self._encode = msgspec.msgpack.Encoder().encode
-        self._watchdog = StallWatchdog(self._turn, wakeup.set)
+        self._watchdog = StallWatchdog(partial(self._turn, may_sync=False), wakeup.set)
 
     def _new_recorder(self) -> EventRecorder:
         return EventRecorder(
@@ -214,7 +221,6 @@ class Server:
             self._carry_out(self.replica.turn(monotonic(), _wall_ms()))
             while not self._stopping:
                 self._turn()
-                self._pump_log()
             self._stop()
         except MemoryError:
             raise  # closing needs memory too, and could hang; see `memory_exit`
@@ -245,29 +251,48 @@ class Server:
 
     # -- one turn -----------------------------------------------------------------------------------------------------
 
-    def _turn(self, until: Nanoseconds = NEVER) -> None:
+    def _turn(self, until: Nanoseconds = NEVER, *, may_sync: bool = True) -> None:
         """Wait for something to happen (at most until `until`) and let it take effect."""
-        busy = self._snapshots.pump(hurry=self._stopping, spread=not self.replica.checkpoints.awaited)
-        replica_due = self.replica.next_deadline()
-        ready, overslept = self._poller.poll(0 if busy else min(replica_due, self._next_deadline(), until))
+        replica = self.replica
+        busy = self._snapshots.pump(hurry=self._stopping, spread=not replica.checkpoints.awaited)
+        replica_due = replica.next_deadline()
+        due = 0 if busy else min(replica_due, self._next_deadline(), until)
+        is_alone = len(replica.applied.configuration.voters) == 1  # otherwise the peers need the processor
+        ready, overslept = self._poller.poll(due, spin=is_alone)
         peer_messages, requests = self._receive(ready) if ready else ((), ())
         now = monotonic()
         if self._faults.active:
             peer_messages = self._faults.inward(peer_messages, now)
+        applied = replica.applied.index
         self._feed(now, peer_messages, requests)
         if now >= self._files.due:
             self._files.turn(now)
         if now >= replica_due:
-            self.replica.deadline(now)
-        self._carry_out(self.replica.turn(now, _wall_ms()))
-        if now >= self._maintain_at or self.replica.awaits_machine:
+            replica.deadline(now)
+        self._carry_out(replica.begin_turn(now, _wall_ms()))
+        late = overslept + monotonic() - now
+        if overslept:  # before a sync, during which the watchdog may run further turns
+            self._recorder.observe(now, self._writer.completed(), overslept)
+        if may_sync and replica.applied.index == applied:  # no watcher has news, so the disk goes first
+            self._pump_log()
+            self._finish_turn(late)
+        else:
+            self._finish_turn(late)
+            if may_sync and self._pump_log():
+                self._finish_turn(0)
+
+    def _finish_turn(self, late: Nanoseconds) -> None:
+        """Do what no caller waits for. `late` is the time that the turn has taken so far, without its sync."""
+        replica, now = self.replica, monotonic()
+        self._carry_out(replica.finish_turn(now, _wall_ms()))
+        if now >= self._maintain_at or replica.awaits_machine:
             self._maintain()
         ended = monotonic()
-        why = None if self._stopping else self.replica.strained(self._stuck_since, overslept + ended - now, ended)
+        why = None if self._stopping else replica.strained(self._stuck_since, late + ended - now, ended)
         if why is not None:
             self._report_handover(*why)
-            self._carry_out(self.replica.turn(ended, _wall_ms()))
-        self._recorder.observe(now, self._writer.completed(), overslept)
+            self._carry_out(replica.turn(ended, _wall_ms()))
+        self._recorder.observe(now, self._writer.completed())
 
     def _next_deadline(self) -> Nanoseconds:
         """Of everything but the replica. The writer's is now if what followed from a write was another one."""
@@ -303,19 +328,20 @@ class Server:
         ended = monotonic()
         self._maintain_at = ended + (REST * (ended - began) if self._maintaining else MAINTAIN_EVERY)
 
-    def _pump_log(self) -> None:
-        """Write and sync what the turn has submitted, and let what follows from that take effect."""
+    def _pump_log(self) -> bool:
+        """Sync what was submitted, and send what waited for that. Return whether the replica has more to do."""
         if self._writer.next_deadline() > monotonic():
-            return
+            return False
         self._watchdog.cover(self._writer.pump)
-        if self._writer.completed().seq != self._persisted_seq:
-            now = monotonic()
-            self._take_completion(now)
-            if acknowledgements := self.replica.take_messages():
-                self.send_messages(acknowledgements)
-            if self.replica.needs_turn(now):
-                self._carry_out(self.replica.turn(now, _wall_ms()))
-                self._recorder.observe(now, self._writer.completed())
+        now = monotonic()
+        self._take_completion(now)
+        if acknowledgements := self.replica.take_messages():
+            self.send_messages(acknowledgements)
+        if not self.replica.resume_turn(now):
+            return False
+        if replies := self.replica.take_replies():
+            self.send_replies(replies)
+        return True
 
     def _take_completion(self, now: Nanoseconds) -> Completion:
         """Tell the replica what has become durable. Raises: StorageError."""
@@ -339,9 +365,12 @@ class Server:
             replica.peer_message(envelope.sender, envelope.incarnation, message, now)
         if requests:
             self._meter.asked(requests, now)
-            if now >= self._probe_at:
-                self._probe_clients(requests, now)
         for client, kind, request, body in requests:
+            if kind in (wire.WRITE, wire.READ):
+                replica.client_message(client, kind, request, body, now)
+                continue
+            if now >= self._probe_at:
+                self._probe_clients(kind, now)
             if kind == wire.STATUS:
                 status = self.describe(now)
                 if body == wire.METRICS:
@@ -375,14 +404,14 @@ class Server:
             self._recorder.record("checkpoint_sent", to=self._name_of(to) or to, delivered=ok)
             replica.snapshot_status(to, ok, now)
 
-    def _probe_clients(self, requests: list[ClientRequest], now: Nanoseconds) -> None:
+    def _probe_clients(self, kind: int, now: Nanoseconds) -> None:
         """Tell the duties which of the clients with parked requests have disconnected.
 
         The socket reports a closed connection only when something is sent to it, so each client gets an empty message.
         """
         clients = self._clients
         for duty in self.replica.duties:
-            if not duty.request_kinds or not (probed := duty.clients_to_probe(requests)):
+            if not duty.request_kinds or not (probed := duty.clients_to_probe(kind)):
                 continue
             gone: set[bytes] = set()
             for client in probed:
@@ -545,7 +574,6 @@ class Server:
             self.replica.core.transfer_leadership(0, now)
             while self.replica.core.is_leader and self._deaths.descriptors() and monotonic() < until:
                 self._turn(until)
-                self._pump_log()
         except (NotLeader, InvalidInput):
             pass
         until = monotonic() + STOP_MAX
@@ -554,7 +582,6 @@ class Server:
         self._carry_out(self.replica.turn(monotonic(), _wall_ms()))
         while self.replica.checkpoints.capturing is not None and monotonic() < until:
             self._turn(until)
-            self._pump_log()
         self._writer.close(clean=True)
         log(self._node, "stopped")
         self._recorder.record("stopped")

@@ -81,7 +81,7 @@ class WriterPolicy:
             if group and size > GROUP_BYTES_MAX:
                 break
             group.append(self._waiting.popleft())
-            self._force_sync = self._force_sync or _needs_sync(batch)
+            self._force_sync = self._force_sync or (self.durability.mode != FSYNC and _needs_sync(batch))
         return group
 
     def written(self, group: list[WriteBatch], size: int, now: Nanoseconds) -> bool:

@@ -44,10 +44,9 @@ import re
 import zlib
 from array import array
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from pathlib import Path
 from struct import Struct
-from typing import Final, TypeVar
+from typing import Final, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -93,6 +92,7 @@ SPAN_BYTES: Final = 256 << 10
 _ZEROS: Final = bytes(ZERO_FILL_BYTES)
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, gc=False):
@@ -325,7 +325,7 @@ class Wal:
         self._watermark_path = directory / WATERMARK
         self._watermark_handle = -1
         if self._link is None:
-            self._handle = self._attempt("open", self._segments[-1].path, lambda: disk.open(self._segments[-1].path))
+            self._handle = self._attempt("open", self._segments[-1].path, disk.open, self._segments[-1].path)
 
     # -- what the writer and the status page read ---------------------------------------------------------------------
 
@@ -414,7 +414,7 @@ class Wal:
             return False
         count = min(max(ZERO_FILL_BYTES, self._filled), FILL_BYTES_MAX, self.segment_bytes - self._filled)
         zeros = [_ZEROS[: count - start] for start in range(0, count, ZERO_FILL_BYTES)]
-        self._attempt("fill", self.active_path, lambda: self.disk.pwritev(self._handle, zeros, self._filled))
+        self._attempt("fill", self.active_path, self.disk.pwritev, self._handle, zeros, self._filled)
         self._filled += count
         self._sync_segment()
         return True
@@ -430,9 +430,9 @@ class Wal:
             return 0
         self.sync()  # the segments that go may carry the only synced hard state
         for segment in self._segments[:count]:
-            self._attempt("recycle", segment.path, partial(self._recycle, segment))
+            self._attempt("recycle", segment.path, self._recycle, segment)
         del self._segments[:count]
-        self._attempt("sync", self.directory, lambda: self.disk.fsync_directory(self.directory))
+        self._attempt("sync", self.directory, self.disk.fsync_directory, self.directory)
         return count
 
     def close(self) -> None:
@@ -467,7 +467,7 @@ class Wal:
         if self._filled < end < self.segment_bytes and not self._large:
             filled = min(end + ZERO_FILL_BYTES, self.segment_bytes)
             buffers.append(_ZEROS[: filled - end])
-        self._attempt("write", self.active_path, lambda: self.disk.pwritev(self._handle, buffers, self._offset))
+        self._attempt("write", self.active_path, self.disk.pwritev, self._handle, buffers, self._offset)
         written = end - self._offset
         self._offset, self._filled = end, filled
         self._link = None
@@ -477,7 +477,7 @@ class Wal:
         return written
 
     def _sync_segment(self) -> None:
-        self._attempt("sync", self.active_path, lambda: self.disk.fdatasync(self._handle))
+        self._attempt("sync", self.active_path, self.disk.fdatasync, self._handle)
         self._synced = self._offset
         self._write_watermark()
 
@@ -488,11 +488,11 @@ class Wal:
             return
         path = self._watermark_path
         if self._watermark_handle < 0:
-            self._watermark_handle = self._attempt("create", path, lambda: self._open_watermark(path))
+            self._watermark_handle = self._attempt("create", path, self._open_watermark, path)
         data = encode_watermark(watermark, self._digest)
-        self._attempt("write", path, lambda: self.disk.pwritev(self._watermark_handle, [data], 0))
+        self._attempt("write", path, self.disk.pwritev, self._watermark_handle, [data], 0)
         if before is None or before.state != watermark.state:
-            self._attempt("sync", path, lambda: self.disk.fdatasync(self._watermark_handle))
+            self._attempt("sync", path, self.disk.fdatasync, self._watermark_handle)
         self._watermark = watermark
 
     def _open_watermark(self, path: Path) -> int:
@@ -517,7 +517,7 @@ class Wal:
         """Rule 2: create the file and sync its name. Returns the header that goes before the first frame."""
         segment_id = self._next_id
         path = self.directory / segment_name(segment_id, self._highest)
-        self._attempt("create", path, lambda: self._create(path))
+        self._attempt("create", path, self._create, path)
         self._next_id += 1
         self._segments.append(LiveSegment(segment_id, path))
         self._offset = self._synced = 0
@@ -538,12 +538,12 @@ class Wal:
         self.disk.rename(segment.path, spare)
         self._spares.append(spare)
 
-    def _attempt(self, action: str, path: Path, call: Callable[[], T]) -> T:
+    def _attempt(self, action: str, path: Path, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
         """Rule 4: try once, and after a failure never again."""
         if self.failed is not None:
             raise self.failed
         try:
-            return call()
+            return call(*arguments)
         except OSError as error:
             self.failed = storage_error(action, path, error)
             raise self.failed from error

@@ -649,7 +649,7 @@ def busy_follower() -> tuple[Replica, ScriptedCore, EchoMachine]:
         core.readys.append(Ready(seq=seq, write=WriteBatch(seq=seq), committed=core.readys.pop().committed))
         effects(replica, now=seq)
         replica.persisted(seq, seq)
-        assert not replica.needs_turn(seq)
+        assert not replica.resume_turn(seq)
     assert machine.applied == []
     return replica, core, machine
 
@@ -679,7 +679,7 @@ def test_commit_by_the_own_disk_needs_a_turn() -> None:
     replica.client_message(A, wire.WRITE, 7, b"x", 0)
     effects(replica)
     core.commit(b"x")
-    assert replica.needs_turn(0)
+    assert replica.resume_turn(0)
     assert effects(replica) == {"replies": [result(A, 7, b"X")]}
 
 

@@ -106,7 +106,6 @@ def run_until(server: Server, condition: Callable[[], bool]) -> None:
         if condition():
             return
         server._turn()
-        server._pump_log()
     raise AssertionError("that never happens")
 
 
@@ -154,6 +153,25 @@ def test_clock_is_read_after_last_message(server: Server, monkeypatch: pytest.Mo
     run_until(server, lambda: bool(judged))
     client.close()
     assert judged[0] >= before + 3_600_000 * MS
+
+
+def test_lone_write_is_synced_and_answered_before_the_upkeep(
+    server: Server, writer: HandWriter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_until(server, lambda: server.replica.applied.machine.version == wire.VERSION)
+    server._turn(0)
+    steps: list[str] = []
+
+    def record(owner: object, name: str) -> None:
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments: (steps.append(name), method(*arguments))[1])
+
+    record(writer, "pump")
+    record(server, "send_replies")
+    record(server.replica, "finish_turn")
+    server.replica.client_message(b"", wire.WRITE, 1, wire.leader_frame([[wire.OP_REGISTER]]), 0)
+    server._turn(0)
+    assert steps == ["pump", "send_replies", "finish_turn"]
 
 
 def test_old_checkpoints_are_pruned_outside_the_loop(

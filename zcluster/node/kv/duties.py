@@ -213,12 +213,12 @@ class WatchDuty(LeaderDuty[KvStore]):
         replica.after_barrier(waiter, Parked(partial(self._begin, replica, watch)))  # its revision may be unapplied
         return None
 
-    def clients_to_probe(self, requests: Sequence[tuple[bytes, int, int, bytes]]) -> set[bytes]:
+    def clients_to_probe(self, kind: int) -> set[bytes]:
         """Probe the watchers only when their number matters: for a status, or for a new watch at the limit."""
         if not self.watches.asked:
             return set()
         kinds = (wire.STATUS, wire.WATCH, wire.WATCH_PREVIOUS) if self.watches.full else (wire.STATUS,)
-        return self.watches.clients() if any(kind in kinds for _, kind, _, _ in requests) else set()
+        return self.watches.clients() if kind in kinds else set()
 
     def drop_clients(self, gone: set[bytes], now: Nanoseconds) -> None:
         self.watches.drop_clients(gone)
