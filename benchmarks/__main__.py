@@ -24,6 +24,8 @@ LOGS = ROOT / "build" / "benchmarks"
 UNFINISHED = LOGS / "unfinished.json"
 """What the last run for the page has measured so far."""
 MAIN = "targets"
+LIMIT_S = 90
+"""For one round of one system. The longest take about 35 s."""
 
 
 class Refused(Exception):
@@ -154,7 +156,7 @@ class Runner:
                     continue
                 show_progress(f"{self.clock} round {number + 1}/{experiment.rounds}: {system}")
                 try:
-                    for title, value in self._measure(name, experiment, system, checkout).items():
+                    for title, value in self._measure(name, system, checkout).items():
                         outcome.measured.setdefault(title, {}).setdefault(system, []).append(value)
                 except Failed as error:
                     outcome.failures[system] = str(error)
@@ -164,20 +166,20 @@ class Runner:
                     show_progress("")
         return outcomes[ROOT], outcomes[self.baseline]
 
-    def _measure(self, name: str, experiment: Experiment, system: str, checkout: Path) -> Figures:
+    def _measure(self, name: str, system: str, checkout: Path) -> Figures:
         """Try twice, because a port may have been taken. Raises: Failed."""
         scenario, _, part = name.partition(".")
         scale = scorecard.QUICK_SCALE if self.run.quick else 1
         arguments = ["-P", "-m", f"benchmarks.{scenario}", part, system, str(scale)]
         log = LOGS / f"{name}.{system}{'' if checkout == ROOT else '.baseline'}.log"
         try:
-            return isolation.measure(arguments, experiment.limit_s, checkout, self.inputs, log)
+            return isolation.measure(arguments, LIMIT_S, checkout, self.inputs, log)
         except Failed as error:
             if isinstance(error, TooSlow) or checkout != ROOT:
                 raise
             show_progress("")
             say(f"  {system} failed, and gets one more try: {error} (see {log.rename(log.with_suffix('.first.log'))})")
-        return isolation.measure(arguments, experiment.limit_s, checkout, self.inputs, log)
+        return isolation.measure(arguments, LIMIT_S, checkout, self.inputs, log)
 
 
 def show_progress(text: str) -> None:

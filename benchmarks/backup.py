@@ -112,7 +112,6 @@ EXPERIMENTS = {
             Target(f"p99 of puts during: {kind}", (f"{kind}: {P99}", OWN), (f"{NOTHING}: {P99}", OWN), bound)
             for kind, bound in ((ROUTINE, 1.2), (BACKUP, 1.3))
         ],
-        limit_s=100,
     )
 }
 

@@ -28,7 +28,8 @@ BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200}
 """Enough jobs for about two seconds."""
 CROWD, OVERLAPPING, PURGED = 200_000, 3_000, 20_000
 CALLERS, THREADS = 64, 4
-PATIENCE_S = 4
+PATIENCE_S = 7
+"""Celery may take five seconds to notice a dead process."""
 
 ONE_CALLER = "time of an enqueue, one caller, µs"
 MANY_CALLERS = f"enqueues per second, {CALLERS} coroutines (a peer: {THREADS} threads)"
@@ -38,8 +39,8 @@ CROWDED_BACKLOG = f"jobs per second from a backlog of {CROWD:,}"
 OVERLAPPED = f"jobs per second that each wait {WAIT_S * 1000:.0f} ms, with `overlap={OVERLAP}`"
 START = "from enqueue to start on an idle worker, ms"
 IDLE = "CPU use of an idle job runner, or of a peer's workers, %"
-PROCESS_KILLED = f"a job runs again after its process is killed, s (up to {PATIENCE_S})"
-ALL_KILLED = f"a job runs again after everything is killed, from the start command, s (up to {PATIENCE_S})"
+PROCESS_KILLED = f"a job runs again after its process is killed, s (waiting {PATIENCE_S} at most)"
+ALL_KILLED = f"a job runs again after everything is killed, from the start command, s (waiting {PATIENCE_S} at most)"
 PURGE = f"a purge of {PURGED:,} jobs, s"
 PURGE_RATIO = "p99 of another client's puts during that purge, as a multiple of before"
 
@@ -146,7 +147,8 @@ def _rerun_s(system: str, everything: bool) -> float | None:
         else:
             began_ns = time.monotonic_ns()
             os.kill(starts.read()[0].pid, signal.SIGKILL)
-        return (starts.read()[1].at_ns - began_ns) / 1e9 if starts.reach(2, PATIENCE_S) else None
+        left_s = PATIENCE_S - (time.monotonic_ns() - began_ns) / 1e9
+        return (starts.read()[1].at_ns - began_ns) / 1e9 if starts.reach(2, left_s) else None
 
 
 def purge(system: str, scale: float) -> Figures:
@@ -183,7 +185,7 @@ EXPERIMENTS = {
     ),
     "many": Experiment(many_callers, QUEUES, rounds=1, targets=[beside(MANY_CALLERS, HUEY, 8)]),
     "backlog": Experiment(backlog, QUEUES, rounds=2, targets=[beside(BACKLOG, HUEY, 2), beside(BACKLOG, CELERY, 8)]),
-    "crowded": Experiment(crowded, (OWN,), rounds=1, limit_s=90),
+    "crowded": Experiment(crowded, (OWN,), rounds=1),
     "overlap": Experiment(overlap, (OWN, ARQ, ONE_NODE), rounds=1, targets=[beside(OVERLAPPED, ARQ, 1)]),
     "idle": Experiment(idle, QUEUES, rounds=1, targets=[beside(START, CELERY, 1.25), *limits({IDLE: 1})]),
     "kills": Experiment(

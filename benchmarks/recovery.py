@@ -35,7 +35,6 @@ EXPERIMENTS = {
         (OWN,),
         rounds=1,
         targets=limits({MEMORY: 400, SERVING: 2.5}),
-        limit_s=90,
     )
 }
 

@@ -63,7 +63,7 @@ def limits(bounds: Mapping[str, float], main: bool = False) -> list[Target]:
 class Experiment(NamedTuple):
     """`measure` takes one of `systems`, and the factor for its sizes and durations. It runs in a process of its own.
 
-    The systems in `once` take part in the first round only. `limit_s` is the time limit of one call of `measure`.
+    The systems in `once` take part in the first round only.
     """
 
     measure: Callable[[str, float], Figures]
@@ -71,7 +71,6 @@ class Experiment(NamedTuple):
     rounds: int = 3
     once: Sequence[str] = ()
     targets: Sequence[Target] = ()
-    limit_s: float = 60.0
 
     @property
     def is_main(self) -> bool:

@@ -211,9 +211,8 @@ EXPERIMENTS = {
             beside(CALL, RAY, 0.25),
             beside(BATCHES, RAY, 1.5),
         ],
-        limit_s=90,
     ),
-    "faults": Experiment(faults, (OWN, RAY), rounds=1, limit_s=90),
+    "faults": Experiment(faults, (OWN, RAY), rounds=1),
 }
 
 if __name__ == "__main__":

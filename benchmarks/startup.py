@@ -91,7 +91,7 @@ EXPERIMENTS = {
         rounds=2,
         targets=limits({UP: 1, IDLE: 2, MEMORY: 50}),
     ),
-    "waiting": Experiment(waiting, (OWN,), targets=limits({WAITING: 4}, main=True), limit_s=90),
+    "waiting": Experiment(waiting, (OWN,), targets=limits({WAITING: 4}, main=True)),
 }
 
 if __name__ == "__main__":

@@ -212,7 +212,6 @@ EXPERIMENTS = {
         (OWN,),
         rounds=1,
         targets=limits({STORED_MEMORY: 150, STORED_START: 1.5}),
-        limit_s=90,
     ),
     "objects": Experiment(
         objects,
