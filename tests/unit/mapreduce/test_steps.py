@@ -20,6 +20,7 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import reduce
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -263,6 +264,12 @@ def test_growing_running_values_are_spilled(run, fold, value, tmp_path: Path) ->
     sizes = [path.stat().st_size for path in tmp_path.glob("spill-*")]
     assert len(sizes) > 1
     assert max(sizes) < 1.5 * job.BUFFER_BYTES
+
+
+def test_running_values_that_grow_from_one_repeated_number_are_spilled(tmp_path: Path) -> None:
+    growing = FunctionJob(lambda number: [(number % 10, 2**127)], None, None, operator.mul)
+    split = SimpleNamespace(size=1, blocks=lambda: [Batch(0, list(range(100)))] * 30)
+    assert len(map_task(growing, Layout(1, tmp_path, tmp_path, None), 0, split).spills) > 1
 
 
 def test_the_values_of_a_hot_key_are_a_sequence_on_disk(run) -> None:
