@@ -13,6 +13,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, cast, overload
@@ -132,10 +133,8 @@ class Client:
     @property
     def jobs(self) -> Jobs:
         """Durable jobs: calls that are stored, and run even if this program ends. See docs/jobs.md."""
-        from zcluster.jobs.client import Jobs
-
         self._check_open()
-        return Jobs(self, self.systems.directory)
+        return _jobs_type()(self, self.systems.directory)
 
     def stream(self, name: str) -> Stream:
         """Return the stream of this name, which its first append creates. See docs/streams.md."""
@@ -512,9 +511,7 @@ class AsyncClient:
     @property
     def jobs(self) -> AsyncJobs:
         """Like `Client.jobs`."""
-        from zcluster.jobs.aio import AsyncJobs
-
-        return AsyncJobs(self, self.systems.directory)
+        return _async_jobs_type()(self, self.systems.directory)
 
     def stream(self, name: str) -> AsyncStream:
         """Like `Client.stream`."""
@@ -711,6 +708,20 @@ def find_directory(name: str | os.PathLike[str] | None) -> Path:
     if not isinstance(name, str):
         raise InvalidInput(f"the name of a cluster must be a string or a path, not {name!r}")
     return cluster_directory(name)
+
+
+@cache  # `client.jobs` is evaluated for each enqueue, and an import statement is slow even when the module is loaded
+def _jobs_type() -> type[Jobs]:
+    from zcluster.jobs.client import Jobs
+
+    return Jobs
+
+
+@cache
+def _async_jobs_type() -> type[AsyncJobs]:
+    from zcluster.jobs.aio import AsyncJobs
+
+    return AsyncJobs
 
 
 def _reconnect(systems: Systems | str, options: dict[str, Any] | None = None) -> Client:
