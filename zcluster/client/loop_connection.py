@@ -4,6 +4,8 @@
     the turn ends      flush          ->  one frame for all of them, or one for every TURN_OPS  ->  send
     a socket is ready  receive        ->  session.received  ->  futures
 
+A lone call, which no other task could join, is flushed at once.
+
 It uses raw sockets instead of zmq.asyncio, and one timer for the loop instead of one for each operation.
 """
 
@@ -41,7 +43,7 @@ class LoopConnection(Connection):
         self.loop = loop
         self.forks = liveness.forks
         self.closed = False
-        self._queued = 0  # calls in this turn; the first one schedules `_end_turn`
+        self._queued = 0  # calls in this turn; the first one calls `_begin_turn`
         self._receive_due = False
         self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
         self._timeout_ns = timeout_ns(self._timeout)
@@ -62,7 +64,7 @@ class LoopConnection(Connection):
         self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
         self._queued = queued = self._queued + 1
         if queued == 1:
-            self.loop.call_soon(self._end_turn)
+            self._begin_turn()
         elif not queued % TURN_OPS:
             self._flush(_monotonic_ns())
         return future
@@ -80,7 +82,7 @@ class LoopConnection(Connection):
         self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
         self._queued = queued = self._queued + 1
         if queued == 1:
-            self.loop.call_soon(self._end_turn)
+            self._begin_turn()
         elif not queued % TURN_OPS:
             self._flush(_monotonic_ns())
         return future
@@ -94,8 +96,16 @@ class LoopConnection(Connection):
             self.session.write_all(ops, future, deadline, size_bytes)
         if not self._queued:
             self._queued = 1
-            self.loop.call_soon(self._end_turn)
+            self._begin_turn()
         return future
+
+    def _begin_turn(self) -> None:
+        """Flush at the end of the loop's turn, or at once for a lone call that no other task could join."""
+        # Only asyncio's own loops show their ready callbacks.
+        if getattr(self.loop, "_ready", True) or self.session.awaits_answers():
+            self.loop.call_soon(self._end_turn)
+        else:
+            self._end_turn()
 
     async def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         """See Backend.ask."""

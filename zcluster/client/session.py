@@ -366,6 +366,10 @@ class ClientSession:
                 if self.nodes.leader != NO_REPLICA:
                     self.sends.append((self.nodes.leader, _pack_head(kind, NO_REQUEST), body))
 
+    def awaits_answers(self) -> bool:
+        """Return whether a read or a write is in flight."""
+        return bool(self._queues.in_flight())
+
     def check_open(self) -> None:
         if self._closed:
             raise Closed(CLOSED)

@@ -99,6 +99,23 @@ def test_callers_of_one_turn_share_frames(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.shows(mistake="the descriptor is edge-triggered")
+@pytest.mark.usefixtures("patient")
+def test_lone_call_is_sent_before_the_turn_ends_and_later_ones_share_a_frame(cluster: FakeCluster) -> None:
+    async def main() -> None:
+        kv = AsyncKV(cluster.spec)
+        await kv.put("first", b"")
+        while asyncio.get_running_loop()._ready:
+            await asyncio.sleep(0)
+        cluster.frame_sizes.clear()
+        calls = [kv.backend.write((wire.OP_PUT, "k", b""), 20, 20)]
+        cluster.wait_for(lambda: bool(cluster.frame_sizes))  # blocks the loop
+        calls += [kv.backend.write((wire.OP_PUT, "k", b""), 20, 20) for _ in range(3)]
+        assert await asyncio.gather(*calls) == [2, 3, 4, 5]
+        assert cluster.frame_sizes == [1, 3]
+
+    asyncio.run(main())
+
+
 def test_burst_of_answers_is_read_to_its_end(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The descriptor of a ZeroMQ socket is edge-triggered, and a turn of the loop takes only so much."""
     monkeypatch.setattr(channel, "MESSAGES_PER_TURN", 4)
