@@ -237,7 +237,8 @@ def headlines(results: Results) -> str:
     if not parts:
         return link
     cores = usual_run(results).machine.partition(" of ")[0]
-    return f"**Performance** on {cores}, with every write synced to disk: " + ",\n".join(parts) + f".\n{link}"
+    listed = ", and\n".join(filter(None, [",\n".join(parts[:-1]), parts[-1]]))
+    return f"**Performance** on {cores}, with every write synced to disk:\n{listed}.\n{link}"
 
 
 def block(name: str, results: Results) -> str:

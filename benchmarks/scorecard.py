@@ -150,7 +150,7 @@ def cell(value: float | None) -> str:
         return ""
     if value == math.inf:
         return "not in time"
-    return f"{value:,.{0 if value >= 100 or isinstance(value, int) else 1 if value >= 10 else 2}f}"
+    return f"{value:,.{0 if value >= 100 or value % 1 == 0 else 1 if value >= 10 else 2}f}"
 
 
 def score(target: Target, measured: Measured) -> Score | None:

@@ -35,7 +35,7 @@ PUTS, GETS = _titles("puts per second, {}"), _titles("gets per second, {}")
 PUT_TIME, GET_TIME = _titles("time of a put, {}, µs"), _titles("time of a get, {}, µs")
 MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
 LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
-LARGE_MEMORY = "peak memory of a replica under those puts, with 250 MB of state, MB"
+LARGE_MEMORY = "peak memory of a replica under those puts, with up to 250 MB of state, MB"
 
 
 def keys() -> Iterator[str]:

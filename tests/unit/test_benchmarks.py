@@ -20,7 +20,7 @@ def results() -> Results:
     return {
         "store.one": Outcome(RUN, {PUT_TIME: {OWN: [700.0], ETCD: [1_000.0], ONE_NODE: [600.0], REDIS: [400.0]}}),
         "store.many": Outcome(RUN, {PUTS: {OWN: [1.0, 41_234.0, 90_000.0], ETCD: [5_000.0] * 3}}, {REDIS: "crashed"}),
-        "tasks.submits": Outcome(RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}}),
+        "tasks.submits": Outcome(RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}, "a count": {OWN: [1]}}),
     }
 
 
@@ -73,6 +73,7 @@ def test_page_names_its_run_once_and_says_what_is_missing(results: Results, page
     assert "41,000 writes per second" in report.README.read_text()
     assert len(ElementTree.parse(report.PICTURE).findall("{*}polyline")) == 2
     assert report.load(report.RESULTS) == results
+    assert report.page(page, report.load(report.RESULTS)) == page
 
 
 def test_figures_of_another_run_are_marked_and_stay_out_of_the_headlines(results: Results) -> None:
