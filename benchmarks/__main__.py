@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import calendar
 import compileall
 import platform
 import signal
@@ -22,7 +23,10 @@ from benchmarks.scorecard import OWN, Experiment, Figures, Outcome, Results, Run
 
 LOGS = ROOT / "build" / "benchmarks"
 UNFINISHED = LOGS / "unfinished.json"
-"""What the last run for the page has measured so far."""
+"""What the last whole run has measured so far."""
+RESUME_HOURS = 3
+"""After that, the machine may run at another speed."""
+TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 MAIN = "targets"
 LIMIT_S = 90
 """For one round of one system. The longest take about 35 s."""
@@ -41,7 +45,7 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
         "--only", nargs="+", metavar="NAME", help=f"these scenarios or experiments; `{MAIN}`: those of the main targets"
     )
     add("--publish", action="store_true", help="with --only: replace these figures on the page, which then says so")
-    add("--resume", action="store_true", help="measure what the last run for the page lacks, and write the page")
+    add("--resume", action="store_true", help="measure what the last whole run lacks, and write the page")
     add("--baseline", metavar="COMMIT", help="alternate with the zcluster of this commit, and list what became slower")
     add("--minutes", type=float, default=float("inf"), help="start no experiment after this time")
     add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems; does not write the page")
@@ -59,6 +63,7 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
             "figures of --quick, --rounds and --systems do not go on the page; leave out --publish and --resume"
         )
     options.publish = not is_trial and (options.publish or options.resume or not options.only)
+    options.is_whole = options.publish and (options.resume or not options.only)
     return options
 
 
@@ -91,7 +96,7 @@ def describe_run(quick: bool) -> Run:
     known = facts()
     is_modified = git("status", "--porcelain", "zcluster")
     return Run(
-        started=time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
+        started=time.strftime(TIME_FORMAT, time.gmtime()),
         commit=git("rev-parse", "--short=8", "HEAD") or "unknown",
         source="" if is_modified else git("rev-parse", "HEAD:zcluster"),
         machine=f"{known['cores']} cores of {known['cpu']}, Linux {known['kernel']}, {known['file_system']}",
@@ -102,11 +107,15 @@ def describe_run(quick: bool) -> Run:
 
 
 def resume(run: Run) -> tuple[Run, Results]:
-    """Return the last run for the page, and its results. Raises: Refused."""
+    """Return the last whole run, and its results. Raises: Refused."""
     earlier = report.load(UNFINISHED) if UNFINISHED.exists() else {}
     if not earlier:
         raise Refused("this checkout has no unfinished run; leave out --resume")
     last = report.usual_run(earlier)
+    if time.time() - calendar.timegm(time.strptime(last.started, TIME_FORMAT)) > RESUME_HOURS * 3600:
+        raise Refused(
+            f"the last run began over {RESUME_HOURS} hours ago; start a whole run, or use --only NAME --publish"
+        )
     if not run.source or msgspec.structs.replace(last, started=run.started, commit=run.commit) != run:
         raise Refused(
             "the last run had another zcluster, machine, Python or peer, or zcluster/ has uncommitted changes; "
@@ -218,13 +227,13 @@ def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, opt
             break
         say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
         results[name], baseline = runner.alternate(name, experiment)
-        if options.publish:
+        if options.is_whole:
             report.write_files({UNFINISHED: report.encode(results)})
         say_outcome(experiment, results[name], baseline)
         slower += [f"  {name}: {line}" for line in scorecard.slower(results[name].measured, baseline.measured)]
         uncompared += [f"{name} ({system})" for system in baseline.failures]
     if runner.baseline:
-        say(f"Slower than {options.baseline}:", *(slower or ["  nothing"]))
+        say(f"Slower than {options.baseline}:", *(slower or ["  none of the figures that were compared"]))
         say(*([f"Not compared, because the baseline failed: {', '.join(uncompared)}"] if uncompared else []))
 
 
@@ -263,7 +272,7 @@ def main() -> int:
         report.publish(results)
         say(f"Wrote {report.PAGE}, its chart and the README's headlines.")
     if missing := lacking(chosen, results):
-        say(f"INCOMPLETE: {', '.join(missing)}. {'--resume' if options.publish else '--only'} measures them again.")
+        say(f"INCOMPLETE: {', '.join(missing)}. {'--resume' if options.is_whole else '--only'} measures them again.")
     say(f"[{runner.clock}] done")
     return 1 if missing else 0
 
@@ -278,5 +287,5 @@ if __name__ == "__main__":
         print(f"bin/benchmarks: {refusal}", file=sys.stderr)
         sys.exit(2)
     except KeyboardInterrupt:
-        print("\nbin/benchmarks: interrupted; --resume continues a run for the page", file=sys.stderr)
+        print("\nbin/benchmarks: interrupted; --resume continues a whole run", file=sys.stderr)
         sys.exit(130)
