@@ -8,6 +8,7 @@ The files are not written at the same moment, but that causes no false alarm. A 
 cannot end by itself, so it still holds when it is read; and so, step by step, do the waits that lead to it.
 
 Each actor in a cycle has an unanswered call. So in an actor without one, the thread sleeps until a call arrives.
+Likewise, a cycle leads through a runner only by its task, so the thread sleeps between tasks.
 """
 
 from __future__ import annotations
@@ -108,12 +109,20 @@ class Monitor:
         self.is_asleep = False
         self._woken.set()
 
+    def _wake_for_task(self) -> None:
+        runner.on_work = None
+        self._woken.set()
+
     def _sleep_while_idle(self) -> None:
         with self._lock:
-            if self.server is None or not self.server.is_idle():
-                return
-            self.is_asleep = True
             self._woken.clear()
+            if self.server is not None:
+                is_idle = self.is_asleep = self.server.is_idle()
+            else:
+                runner.on_work = self._wake_for_task  # first, so that a task cannot begin unnoticed
+                is_idle = runner.is_waiting and bool(self.handles)
+            if not is_idle:
+                return
         self._previous = set()
         with suppress(OSError):
             self._files.withdraw()

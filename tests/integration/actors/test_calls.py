@@ -24,6 +24,7 @@ from tests.integration.actors.subjects import AsyncSubject, CallsInConstructor, 
 from tests.polling import until
 from tests.skips import linux_only
 from zcluster.actors import link, monitor
+from zcluster.tasks.worker import startup
 
 LIMIT_S = 60
 LONGER_THAN_A_CHECK_S = 4 * monitor.CHECK_S
@@ -441,7 +442,12 @@ def test_getting_a_named_actor_warns_only_if_its_class_has_changed(client, tmp_p
 def test_idle_actor_does_not_wake_up(client) -> None:
     actor = client.actor(Subject)
     actor.note(actor).result(LIMIT_S)  # a handle makes no difference
-    process = psutil.Process(actor.run(os.getpid).result(LIMIT_S))
+    wait_until_quiet(actor.run(os.getpid).result(LIMIT_S))
+    client.actors.end(actor)
+
+
+def wait_until_quiet(pid: int) -> None:
+    process = psutil.Process(pid)
 
     def count_wakes() -> int:
         return sum(psutil.Process(thread.id).num_ctx_switches().voluntary for thread in process.threads())
@@ -452,4 +458,20 @@ def test_idle_actor_does_not_wake_up(client) -> None:
         return count_wakes() == before
 
     until(is_quiet)
-    client.actors.end(actor)
+
+
+@linux_only("count of each thread's wake-ups")
+def test_runner_that_keeps_a_handle_sleeps_between_tasks_and_publishes_their_waits(client, a, gate) -> None:
+    def keep(handle) -> tuple[int, str]:
+        sys.kept_handle = handle
+        return os.getpid(), startup.directory
+
+    def wait_at_the_gate() -> None:
+        vars(sys).pop("kept_handle").run(until, gate.exists).result()
+
+    pid, directory = client.submit(keep, a).result(LIMIT_S)
+    wait_until_quiet(pid)
+    waiting = client.submit(wait_at_the_gate)
+    until(Path(directory, "run", "waits", str(pid)).exists)
+    gate.touch()
+    waiting.result(LIMIT_S)

@@ -64,6 +64,10 @@ inside = False
 """Whether this process is a runner. A task that waits for a subtask may have to run it; see `client.futures`."""
 record: RunningTask | None = None
 """In a runner: the record that names the task that it is running."""
+is_waiting = False
+"""Whether this runner waits for its next task."""
+on_work: Callable[[], object] | None = None
+"""Called when that wait ends, for a thread that sleeps meanwhile."""
 _worker: socket.socket | None = None
 _namespace: Namespace | None = None
 
@@ -157,12 +161,15 @@ class Runner:
         self._connection.send(rp.NOTICE + encode(rp.Started(os.getpid(), os.getppid(), keep)))
         join_threads = True
         while not self._namespace.finished:
+            _begin_waiting()
             if self._borrower is not None and self._borrower.is_next():
+                _end_waiting()
                 if not self._borrower.run_next(self._run):
                     self._borrower.end(self._namespace.finished)
                     self._borrower = None
                 continue
             kind, body, buffers = rp.receive(self._connection)
+            _end_waiting()
             if kind not in (rp.PLAIN, rp.LOAN):
                 join_threads = body == rp.JOIN
                 break
@@ -277,6 +284,18 @@ class Runner:
                 self._namespace.add_context(context)
             for key in entry.forgotten:
                 self._namespace.forget(key)
+
+
+def _begin_waiting() -> None:
+    global is_waiting
+    is_waiting = True
+
+
+def _end_waiting() -> None:
+    global is_waiting
+    is_waiting = False
+    if on_work is not None:
+        on_work()
 
 
 def _unread_bytes(stream: int) -> int:
