@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from zcluster.client.log import LOGGER
@@ -116,8 +116,7 @@ class Caller:
         try:
             self._outcomes[call_id] = None
             offset, missed = self.storage.append(record, stream_id, known)
-            records = [*((earlier.offset, earlier.value) for earlier in missed), (offset, record)]
-            outcome = self._await_outcome(stream_id, call_id, records)
+            outcome = self._await_outcome(stream_id, call_id, offset, [*missed, record])
         finally:
             self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome)
@@ -138,14 +137,14 @@ class Caller:
             self._called.add(method)
         with self._lock:
             fold = self._copy()
-            self._use(fold, fold.rehearse, method, arguments)
+            if fold.needs_rehearsal(method):
+                self._use(fold, fold.rehearse, method, arguments)
             return encode_record(fold.new_call(call_id, method, arguments, self.storage.origin)), fold.progress.offset
 
-    def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:
-        """Apply the stream up to a call that has been appended. `records` ends with the call's own."""
-        offset, _ = records[-1]
+    def _await_outcome(self, stream_id: int, call_id: int, offset: int, records: list[bytes]) -> Outcome:
+        """Apply the stream up to a call that has been appended at `offset`. `records` ends with the call's own."""
         try:
-            while (start := self._apply(records)) <= offset:
+            while (start := self._apply(offset + 1 - len(records), records)) <= offset:
                 self._fetch(stream_id, start, is_there=True)
         except Error as error:
             if self._outcomes[call_id] is None:  # otherwise the error concerns a later record
@@ -195,12 +194,12 @@ class Caller:
             page_end = self._fetch(stream_id, start, is_there=end is not None)
             end = page_end if end is None else end
 
-    def _apply(self, records: Iterable[tuple[int, bytes]]) -> int:
-        """Apply those of these offsets and records that follow on, and return the copy's offset."""
+    def _apply(self, start: int, records: list[bytes]) -> int:
+        """Apply those of the records from offset `start` on that follow on, and return the copy's offset."""
         with self._lock:
             fold = self._copy()
             try:
-                self._use(fold, self._apply_to, fold, records)
+                self._use(fold, fold.apply_all, start, records, self._outcomes)
             except BaseException as error:
                 failure = error  # handled outside this block, or each later exception would have it as its context
             else:
@@ -208,11 +207,6 @@ class Caller:
             if not self._get_past(fold, failure):
                 raise failure
             return self._copy().progress.offset
-
-    def _apply_to(self, fold: Fold, records: Iterable[tuple[int, bytes]]) -> None:
-        for offset, record in records:
-            if offset == fold.progress.offset:
-                fold.apply(record, self._outcomes)
 
     def _get_past(self, fold: Fold, error: BaseException) -> bool:
         """Try to get past the record at which a copy has raised `error`. If so, a new copy will be loaded."""
@@ -252,7 +246,7 @@ class Caller:
                     if self._copy().progress.offset <= start:
                         raise self.storage.deleted() from None
             return None
-        self._apply((record.offset, record.value) for record in page.records)
+        self._apply(page.start, [record.value for record in page.records])
         return page.end
 
     # -- snapshots ----------------------------------------------------------------------------------------------------

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from zcluster.client.log import LOGGER
 from zcluster.coordination import values
 from zcluster.errors import Conflict, Diverged, Error, Unpicklable
@@ -38,7 +40,7 @@ ITSELF: Final = object()
 """Stands for the result of a call that returns `self`. A copy would swallow the calls that are chained to it."""
 
 
-class Outcome(NamedTuple):
+class Outcome(msgspec.Struct, frozen=True):
     """The result of a call, with the object's `Progress.cost` before and after it."""
 
     result: Result
@@ -46,7 +48,7 @@ class Outcome(NamedTuple):
     cost_after: int = 0
 
 
-class Place(NamedTuple):
+class Place(msgspec.Struct, frozen=True):
     """A call in the stream."""
 
     offset: int
@@ -107,6 +109,12 @@ class Fold:
         if check is not None and self._checks[check.offset].has_fixed_form:
             return Call(self.version, call_id, method, arguments, None, origin, FORMAT, check)
         return Call(self.version, call_id, method, arguments, check, origin, FORMAT)
+
+    def apply_all(self, start: int, records: list[bytes], waiting: dict[int, Outcome | None]) -> None:
+        """Apply those of the records from offset `start` on that follow on. Raises: as `apply`."""
+        for offset, record in enumerate(records, start):
+            if offset == self.progress.offset:
+                self.apply(record, waiting)
 
     def apply(self, record: bytes, waiting: dict[int, Outcome | None]) -> None:
         """Apply the record at `progress.offset`. If its id is in `waiting`, put its outcome there.
@@ -229,13 +237,14 @@ class Fold:
         )
 
     # -- calls that do not go through the stream ----------------------------------------------------------------------
+    def needs_rehearsal(self, method: str) -> bool:
+        return method not in self._examined and self._weight <= TRIAL_WEIGHT
+
     def rehearse(self, method: str, arguments: bytes) -> None:
         """Before a method's first call is appended, run it on two trial copies, and refuse it if they differ.
 
         This keeps the commonest mistakes out of the stream, where they would stay. Raises: Diverged, Unpicklable.
         """
-        if method in self._examined or self._weight > TRIAL_WEIGHT:
-            return
         cls, name = self.definition.cls, f"{self.definition.name}.{method}"
         try:
             data = dump_state(self.state, "the state")

@@ -21,7 +21,9 @@ from contextlib import contextmanager, suppress
 from itertools import compress, pairwise
 from traceback import walk_stack
 from types import FrameType, TracebackType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
+
+import msgspec
 
 from zcluster.client.channel import Shield, SignalHandler
 
@@ -54,7 +56,7 @@ thread: Final = _Thread()
 
 
 # -- signal handlers --------------------------------------------------------------------------------------------------
-class _Observer(NamedTuple):
+class _Observer(msgspec.Struct, frozen=True):
     """Stands in for a signal handler, and notes what it raises.
 
     Attributes:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from contextlib import suppress
+from operator import methodcaller
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from zcluster.errors import Unpicklable
 from zcluster.objects import interrupts
@@ -16,7 +19,7 @@ Look = Callable[[Any], Any]
 """A function of the state."""
 
 
-class Result(NamedTuple):
+class Result(msgspec.Struct, frozen=True):
     """A method's return value, or its exception."""
 
     value: Any
@@ -32,7 +35,7 @@ def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str
     """Run a method that may change the state. Raises: an interruption. A shortage is returned as the result."""
     interrupts.thread.method = name
     try:
-        return _invoke(lambda state: getattr(state, name)(*args, **kwargs), state)
+        return _invoke(methodcaller(name, *args, **kwargs), state)
     finally:
         interrupts.thread.method = None
 
@@ -69,7 +72,7 @@ def _materialized(value: Any) -> Any:
 
 def detached(result: Result, object_name: str, method: str) -> Result:
     """Copy a result, so that neither the caller nor later calls can change what the other sees."""
-    value, error = result
+    value, error = result.value, result.error
     if error is not None:
         with suppress(Exception):  # many exceptions cannot be copied whole
             error.args = copy.deepcopy(error.args)

@@ -12,6 +12,7 @@ as well. DIFFERS from linearizability: a program with more memory or stack may h
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from traceback import clear_frames
 
 from msgspec.structs import replace
@@ -21,7 +22,7 @@ from zcluster.errors import Compacted, Conflict, InvalidInput
 from zcluster.objects import interrupts, versions
 from zcluster.objects.definition import Definition
 from zcluster.objects.fold import Fold
-from zcluster.objects.formats import Call, Head, Repair, decode_record, encode_record
+from zcluster.objects.formats import Call, Head, Repair, Upgrade, decode_record, encode_record
 from zcluster.objects.storage import Snapshot, Storage
 from zcluster.streams.records import Record
 
@@ -42,8 +43,14 @@ class _History:
         self.snapshot = snapshot
         self.head = snapshot.head
         self.records = list(storage.records(self.head.progress.offset, self.head.stream_id))
-        self.entries = {record.offset: decode_record(record.value) for record in self.records}
-        self.repairs = {offset: entry for offset, entry in self.entries.items() if isinstance(entry, Repair)}
+
+    @cached_property
+    def entries(self) -> dict[int, Call | Upgrade | Repair | None]:
+        return {record.offset: decode_record(record.value) for record in self.records}
+
+    @cached_property
+    def repairs(self) -> dict[int, Repair]:
+        return {offset: entry for offset, entry in self.entries.items() if isinstance(entry, Repair)}
 
     def before(self, end: int) -> Sequence[Record]:
         return self.records[: end - self.head.progress.offset]
@@ -109,7 +116,7 @@ def replayed(storage: Storage, definition: Definition, head: Head, end: int) -> 
     history = _history(storage, definition, head.stream_id)
     if history.head != head:
         return None
-    history.repairs.clear()  # they lie behind `end`, since the caller's copy has not stopped
+    history.repairs = {}  # they lie behind `end`, since the caller's copy has not stopped
     return history.replay(history.before(end), set())
 
 

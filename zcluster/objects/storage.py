@@ -82,7 +82,7 @@ class Storage:
             )
 
     # -- records ------------------------------------------------------------------------------------------------------
-    def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[Record]]:
+    def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[bytes]]:
         """Append a record. Return its offset, and perhaps the records from offset `known` up to it."""
         interrupts.check()
         backend = self._backend

@@ -75,7 +75,7 @@ class Meter:
 
 
 class Blueprint(NamedTuple):
-    """What a new process needs to become a replica.
+    """The description from which a new process becomes a replica.
 
     Attributes:
         cls: None in a fork of the deployed program, which finds the class by `name`.
@@ -125,7 +125,7 @@ class Launcher(Protocol):
 
 
 class Gauge(Protocol):
-    """What a caller can see of a replica without asking it."""
+    """A caller's view of a replica's load, which needs no request to the replica."""
 
     def load(self) -> int:
         """Return its unanswered calls from all processes, or 0 if that is not known."""

@@ -19,7 +19,7 @@ from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported
-from zcluster.streams.records import NO_STREAM, NewRecords, Page, Record, RetentionChange, StreamInfo
+from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 
 P = ParamSpec("P")
 
@@ -105,10 +105,10 @@ class StreamBackend(ABC):
 
     def append_after(
         self, name: str, value: bytes, stream_id: int, known: int, timeout: float
-    ) -> Steps[tuple[int, list[Record]]]:
+    ) -> Steps[tuple[int, list[bytes]]]:
         """Append one value, for a caller that has read the records below `known` and needs those up to its own.
 
-        Returns: Its offset, and the records from `known` on if the backend can supply them without another request.
+        Returns: Its offset, and the values from `known` up to it if the backend can supply all without another request.
         """
         return (yield from self.append(name, NewRecords(None, [value]), None, timeout, stream_id)).start, []
 

@@ -165,6 +165,16 @@ def encode_payload(records: NewRecords) -> bytes:
     return encode(records)
 
 
+def decode_lone_values(payloads: list[bytes]) -> list[bytes]:
+    """Return the values of blocks that have one record each, or none of them if any block is different or faulty."""
+    try:
+        blocks = list(map(decode_payload, payloads))
+    except DecodeError:
+        return []
+    values = [values[0] for keys, values in blocks if len(values) == 1 and (keys is None or len(keys) == 1)]
+    return values if len(values) == len(blocks) else []
+
+
 def decode_records(index: bytes, payloads: list[bytes], start: int) -> list[Record]:
     """Return the records of consecutive blocks, from the offset `start` on.
 

@@ -19,13 +19,12 @@ from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.streams import operations
 from zcluster.streams.backend import StreamBackend, call
-from zcluster.streams.blocks import decode_records, encode_payload
+from zcluster.streams.blocks import decode_lone_values, decode_records, encode_payload
 from zcluster.streams.operations import PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, Fetched
 from zcluster.streams.records import (
     NO_STREAM,
     NewRecords,
     Page,
-    Record,
     RetentionChange,
     StreamInfo,
     compacted,
@@ -54,11 +53,11 @@ class ClusterStreams(StreamBackend):
 
     def append_after(
         self, name: str, value: bytes, stream_id: int, known: int, timeout: float
-    ) -> Steps[tuple[int, list[Record]]]:
+    ) -> Steps[tuple[int, list[bytes]]]:
         payload = _payload(NewRecords(None, [value]))
         op = operations.APPEND_AFTER.code, name, payload, stream_id, known
-        index, payloads, offset = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
-        return offset, decode_records(index, payloads, known)
+        _, payloads, offset = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
+        return offset, decode_lone_values(payloads)
 
     def fetch(
         self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float

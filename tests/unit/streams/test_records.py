@@ -26,6 +26,7 @@ from zcluster.errors import (
 )
 from zcluster.machines.host import ClusterMachine
 from zcluster.streams import Record, StreamInfo, fetches, operations
+from zcluster.streams.blocks import decode_lone_values, encode_payload
 from zcluster.streams.records import NewRecords, time_of
 
 START = time_of(START_MS)
@@ -390,13 +391,20 @@ def test_checkpoint_shows_no_change_that_follows_its_capture() -> None:
     assert list(capture.chunks()) == expected
 
 
+@pytest.mark.parametrize("faulty", [b"\xc1", encode_payload(NewRecords(None, [])), wire.encode([[], [b"b"]])])
+def test_no_missed_value_is_used_if_one_block_is_faulty(faulty: bytes) -> None:
+    good = encode_payload(NewRecords(["key"], [b"a"]))
+    assert (decode_lone_values([good, good]), decode_lone_values([good, faulty])) == ([b"a", b"a"], [])
+
+
 def test_append_after_returns_the_missed_records_only_if_they_are_few_and_in_the_tail() -> None:
     stream = Leader().stream()
     stream_id = stream.configure().id
 
     def append(known: int, value: bytes = b"") -> tuple[int, list[int]]:
         offset, missed = run(None, stream.backend.append_after(stream.name, value, stream_id, known, 10))
-        return offset, [record.offset for record in missed]
+        assert missed == [record.value for record in stream.read(offset - len(missed))][:-1]
+        return offset, list(range(offset - len(missed), offset))
 
     assert [append(0), append(0), append(1), append(3), append(9)] == [(0, []), (1, [0]), (2, [1]), (3, []), (4, [])]
     stream.trim(before=2)
