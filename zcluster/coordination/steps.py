@@ -48,6 +48,11 @@ class Change(NamedTuple):
     stop: Callable[[], bool] = never
     stop_check_s: float = 1.0
 
+    @property
+    def check_s(self) -> float:
+        """The longest sleep between two calls of `stop`."""
+        return math.inf if self.stop is never else self.stop_check_s
+
 
 class Sleep(NamedTuple):
     """Wait for `seconds`, or until `wakeup` is set: a `threading.Event` or an `asyncio.Event`, to suit the driver."""
@@ -149,7 +154,7 @@ def _watch(kv: Any, awaited: Change) -> None:
     with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
         while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
             with suppress(Timeout):
-                if changes.next(timeout=min(remaining, awaited.stop_check_s)).value is None or not awaited.removal:
+                if changes.next(timeout=min(remaining, awaited.check_s)).value is None or not awaited.removal:
                     return
 
 
@@ -193,6 +198,6 @@ async def _watch_async(kv: Any, awaited: Change) -> None:
         async with kv.watch(awaited.prefix, since=awaited.since) as changes:
             while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
                 with suppress(Timeout):
-                    change = await changes.next(timeout=min(remaining, awaited.stop_check_s))
+                    change = await changes.next(timeout=min(remaining, awaited.check_s))
                     if change.value is None or not awaited.removal:
                         return
