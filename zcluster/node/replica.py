@@ -640,6 +640,9 @@ class Replica:
         """Do the other half of a turn: the duties, changes of the members, checkpoints and digests."""
         self.now = now
         core, digests = self.core, self.digests
+        if self._committed and core.is_leader:
+            self._apply()
+            self._drain(None, None)
         if core.is_leader:
             self._run_duties(Stage.AFTER_READS, wall_ms)
         while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window
@@ -756,8 +759,10 @@ class Replica:
                 self._apply_at = self.now + APPLY_DELAY
             self._committed += ready.committed
             self._committed_bytes += sum(map(size_bytes, ready.committed))
-            if ready.write is None or self.core.is_leader:  # else later: a leader waits for this write
+            if ready.write is None:
                 self._apply()
+            elif self.core.is_leader:  # the new entries leave first, so that the followers work meanwhile
+                self._apply_at = 0
         if ready.loads:
             out.loads += tuple(ready.loads)
         for token, index in ready.reads:

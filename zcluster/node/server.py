@@ -273,7 +273,8 @@ class Server:
         late = overslept + monotonic() - now
         if overslept:  # before a sync, during which the watchdog may run further turns
             self._recorder.observe(now, self._writer.completed(), overslept)
-        if may_sync and replica.applied.index == applied:  # no watcher has news, so the disk goes first
+        has_news = replica.applied.index != applied or (replica.core.is_leader and replica.has_unapplied)
+        if may_sync and not has_news:  # no client or watcher waits for the second half, so the disk goes first
             self._pump_log()
             self._finish_turn(late)
         else:
