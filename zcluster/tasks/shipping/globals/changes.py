@@ -108,7 +108,8 @@ class EntriesSnapshot:
 
     def unchanged(self) -> bool:
         value = self.value
-        if len(value) != len(self._keys) or not self._same_keys(list(value), self._keys):
+        keys = value if type(value) is list else list(value)  # a copy takes ten times as long as comparing text
+        if len(keys) != len(self._keys) or not self._same_keys(keys, self._keys):
             return False
         return type(value) is not dict or self._same_entries(list(value.values()), self._entries)
 
