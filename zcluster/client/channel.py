@@ -72,7 +72,7 @@ DESCRIPTORS_MAX: Final = 512
 MESSAGES_PER_TURN: Final = 512
 """The most messages read from one socket before the others get a turn."""
 DRIVER_CHECK_NS: Final = 50 * 10**6
-"""The background thread checks whether a caller is still driving after this long, or when that caller next wakes."""
+"""The background thread checks whether a caller is still driving after this long, or at the next deadline."""
 _SLEEP_S_MAX: Final = 3600.0
 _SLEEP_NS_MAX: Final = 3600 * 10**9
 
@@ -781,7 +781,7 @@ class Channel:
                     self._release()
                     return
                 if self._driver:  # it handles the deadlines; a finite sleep saves its next calls a wake-up
-                    until = max(time.monotonic_ns() + DRIVER_CHECK_NS, self._until)
+                    until = max(time.monotonic_ns() + DRIVER_CHECK_NS, self._next_deadline())
                 else:
                     self._turn(ready)
                     until = 0 if self._sockets.unread or self._after else self._next_deadline()

@@ -371,3 +371,17 @@ def test_an_idle_channel_costs_nothing(client: Client) -> None:
     assert client.send(b"second")
     client.until(lambda: b"second" in client.answers)
     assert sleep.endless.wait(TIMEOUT_S)
+
+
+def test_background_thread_does_not_wake_for_the_timeout_of_a_driver(client: Client) -> None:
+    channel, stop = client.channel, threading.Event()
+    client.due = time.monotonic_ns() + 20 * 10**6  # wakes the background thread, usually while the driver waits
+    channel.kick()
+    driver = threading.Thread(target=channel.wait, args=(stop.is_set, 100 * TIMEOUT_S))
+    driver.start()
+    try:
+        client.until(lambda: client.deadlines.is_set() and channel._background_until == NEVER)
+    finally:
+        stop.set()
+        channel.kick(recheck=True)
+        driver.join()
