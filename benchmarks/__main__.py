@@ -223,7 +223,7 @@ def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, opt
     slower, uncompared = [], []
     for number, (name, experiment) in enumerate(chosen.items(), 1):
         if time.monotonic() - runner.began > options.minutes * 60:
-            say(f"The time is up, and {len(chosen) - number + 1} experiments were not started.")
+            say("The time is up.")
             break
         say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
         results[name], baseline = runner.alternate(name, experiment)

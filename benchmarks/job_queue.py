@@ -26,11 +26,6 @@ def probe(path: str, hold: bool = False) -> None:
     job_probe.probe(path, hold)
 
 
-@zcluster.job(retries=3, overlap=job_probe.OVERLAP)
-async def waiting(path: str) -> None:
-    await job_probe.wait_and_probe(path)
-
-
 class OwnQueue:
     """A cluster with two free workers, and a job runner that the supervisor keeps if `deployed`."""
 
@@ -63,8 +58,10 @@ class OwnQueue:
 
     def drain_waiting(self, path: str, count: int) -> None:
         """Enqueue jobs that overlap, and give them two processes."""
-        self.client.jobs.enqueue_many(waiting, [(path,)] * count)
-        self.command("jobs", "deploy", __name__, "--workers", "default=2")
+        from benchmarks import job_waiting
+
+        self.client.jobs.enqueue_many(job_waiting.waiting, [(path,)] * count)
+        self.command("jobs", "deploy", job_waiting.__name__, "--workers", "default=2")
 
     @contextmanager
     def purging(self, count: int) -> Iterator[Callable[[], bool]]:
