@@ -188,14 +188,14 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     not_renewed: 1,
     believes_too_long: 15,
     told_twice: 1,
-    missed: 1,
+    missed: 4,
     silent_gap: 1,
     impatient: 1,
     listing_of_many_moments: 1,
     quota_ignored: 1,
     progress_overstated: 7,
 }
-"""Where the search for each begins: the seeds before were seen to find nothing."""
+"""Where the search for each begins: the seeds before were seen to find nothing, or only a stuck run."""
 SEEDS_MAX = 20
 NEED_PARTITIONS = (believes_too_long,)
 """These show only when a holder is cut off, which is rare among all other faults."""
