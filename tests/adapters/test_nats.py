@@ -271,7 +271,6 @@ def test_follower_outlasts_a_restart_of_the_server(client: zcluster.Client, serv
         assert waiting.result().value == b"after"
 
 
-@pytest.mark.deep
 def test_sleeping_member_wakes_for_records_also_after_a_restart(client: zcluster.Client, servers: NatsServers) -> None:
     stream = client.stream("sleeper")
     with stream.group("g") as group, ThreadPoolExecutor(1) as pool:
@@ -289,6 +288,7 @@ def test_sleeping_member_wakes_for_records_also_after_a_restart(client: zcluster
             group.stop()
 
 
+@pytest.mark.deep
 def test_records_outlast_the_leader_of_three_servers(cluster: Path, tmp_path: Path) -> None:
     with NatsServers(tmp_path, 3) as servers, zcluster.connect(cluster, streams=servers.address) as client:
         stream = client.stream("orders")
