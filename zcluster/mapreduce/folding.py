@@ -33,28 +33,41 @@ def fold_values(fold: Fold, values: Sequence[Any]) -> Any:
     return running
 
 
-def check_associative(fold: Fold, value: Any) -> None:
-    """Try both ways to fold three copies of a number. That exposes a counter such as `lambda count, _: count + 1`.
+def check_associative(fold: Fold, x: Any, y: Any) -> None:
+    """Try both ways to fold x, y and y, if they are numbers or tuples of numbers.
 
-    Raises: InvalidInput.
+    That exposes a counter such as `lambda count, _: count + 1`, and a mean of two. Raises: InvalidInput.
     """
-    if type(value) not in (int, float):
+    if not _numbers(x) or not _numbers(y):
         return
     try:
-        twice = fold(value, value)
-        left, right = fold(twice, value), fold(value, twice)
+        left, right = fold(fold(x, y), y), fold(x, fold(y, y))
     except Exception:  # the job may never make these calls
         return
-    if type(left) is int and type(right) is int:
-        differ = left != right
-    else:
-        differ = type(left) is type(right) is float and abs(left - right) > ROUNDING_MAX * max(abs(left), abs(right), 1)
-    if differ:
+    inputs = _numbers(x) + _numbers(y)
+    if any(_differ(one, other, inputs) for one, other in zip(_numbers(left), _numbers(right), strict=False)):
         raise InvalidInput(
-            f"fold must be associative, because it also joins its own results, but for x = {value!r}, "
-            f"fold(fold(x, x), x) is {left!r} and fold(x, fold(x, x)) is {right!r}; let the mapper yield what each "
-            "item contributes, such as 1 for a count, or use a reducer without fold"
+            f"fold must be associative, because it also joins its own results, but for x = {x!r} and y = {y!r}, "
+            f"fold(fold(x, y), y) is {left!r} and fold(x, fold(y, y)) is {right!r}; let the mapper yield what each "
+            "item contributes, such as 1 for a count or (value, 1) for an average, and add those, or use a reducer"
         )
+
+
+def _numbers(value: Any) -> tuple[float, ...]:
+    """Return a number, or a tuple of numbers, as a tuple. For anything else it is empty."""
+    parts = value if type(value) is tuple else (value,)
+    return parts if all(type(part) in (int, float) for part in parts) else ()
+
+
+def _differ(left: float, right: float, inputs: tuple[float, ...]) -> bool:
+    if left in inputs and right in inputs:  # the fold may choose one at random
+        return False
+    if type(left) is int and type(right) is int:
+        return left != right
+    try:
+        return abs(left - right) > ROUNDING_MAX * max(1, *map(abs, (left, right, *inputs)))
+    except OverflowError:  # an integer beyond the range of floats
+        return False
 
 
 def _is_immutable(value: Any) -> bool:

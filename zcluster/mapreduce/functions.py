@@ -127,13 +127,15 @@ class _MapBuffer:
     def __init__(self, functions: FunctionJob, task: Task) -> None:
         self._mapper = functions.mapper
         self._fold = fold = functions.fold
-        self._combine = functions.combine if fold is None else lambda key, values: fold_values(fold, values)
+        self._combine = functions.combine if fold is None else self._fold_list
         self._task = task
         self._groups: dict[Any, Any] = {}  # a list of packed values, or a single one
         self._encoded_keys: list[bytes] = []  # of the keys that are not strings, in the order of `_groups`
         self._room = job.BUFFER_BYTES
         self._has_sized_values = False
         self._is_folding = fold is not None  # `_groups` holds running values, which are not packed yet
+        self._last_small: Any = None  # from the mapper, for a trial of the fold
+        self._has_tried_list = False
 
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
@@ -194,6 +196,7 @@ class _MapBuffer:
         except Exception as error:
             error.add_note(f"while mapping {locate(position)}")
             raise
+        self._last_small = last_small or self._last_small
         self._room = room - REFERENCE_BYTES * len(items)  # so running values that grow are measured now and then
 
     def _pack(self, value: Any) -> Any:
@@ -208,7 +211,15 @@ class _MapBuffer:
         for key, value in self._groups.items():
             if type(value) is not int or value.bit_length() > SMALL_BITS:
                 self._groups[key] = self._pack(value)
-        check_associative(self._fold, next(filter(None, self._groups.values()), 0))
+        running = next(filter(None, self._groups.values()), 0)
+        check_associative(self._fold, running, self._last_small or running)
+
+    def _fold_list(self, key: Any, values: Sequence[Any]) -> Any:
+        assert self._fold is not None
+        if not self._has_tried_list:
+            self._has_tried_list = True
+            check_associative(self._fold, values[0], values[-1])
+        return fold_values(self._fold, values)
 
     def _make_room(self) -> int:
         """Combine, and spill unless that has freed most of the buffer. Return the free bytes."""

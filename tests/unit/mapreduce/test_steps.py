@@ -6,6 +6,7 @@ import enum
 import errno
 import gc
 import io
+import itertools
 import json
 import math
 import operator
@@ -225,6 +226,28 @@ def test_a_failure_of_the_fold_names_the_key(run, splits, error: type[Exception]
 def test_a_fold_that_is_visibly_not_associative_is_refused(run, fold, value) -> None:
     with pytest.raises(InvalidInput, match="must be associative"):
         run(one_pair, None, [("zero", 0), ("k", value)], fold=fold)
+
+
+@pytest.mark.parametrize(
+    ("mapper", "fold"),
+    [
+        (lambda x: [("k", x)], lambda first, second: (first + second) / 2),
+        (lambda x: [("k", (x, 1))], lambda first, second: (first[0] + second[0], first[1] + 1)),
+    ],
+    ids=["mean of two", "count of calls"],
+)
+def test_a_wrong_way_to_average_is_refused(run, mapper, fold) -> None:
+    with pytest.raises(InvalidInput, match="must be associative"):
+        run(mapper, None, list(range(100)), fold=fold)
+
+
+def test_a_fold_may_choose_either_value(run) -> None:
+    for turns in itertools.product((0, 1), repeat=5):
+        choices = iter(turns)
+        [(_, chosen)] = run(
+            one_pair, None, [("k", 5), ("k", 7)], fold=lambda *both, choices=choices: both[next(choices)]
+        )
+        assert chosen == (5, 7)[turns[0]]
 
 
 def test_a_fold_may_round_and_may_refuse_equal_values(run) -> None:
