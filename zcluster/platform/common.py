@@ -55,6 +55,7 @@ class Stat(NamedTuple):
     paused: bool
     session: int
     start_ticks: int  # since the boot on Linux, since 1970 on macOS
+    parent: int = 0  # 0 if it is not known
 
     @property
     def age_seconds(self) -> float:

@@ -94,7 +94,7 @@ def read_stat(pid: int) -> Stat | None:
             fields = file.read().rsplit(b")", 1)[1].split()
     except (FileNotFoundError, ProcessLookupError, IndexError):
         return None
-    return Stat(fields[0] in (b"Z", b"X", b"x"), fields[0] == b"T", int(fields[3]), int(fields[19]))
+    return Stat(fields[0] in (b"Z", b"X", b"x"), fields[0] == b"T", int(fields[3]), int(fields[19]), int(fields[1]))
 
 
 def life(pid: int, start_ticks: int | None = None, namespace: str | None = None) -> Life:

@@ -44,10 +44,7 @@ def end_processes(directory: Path, *, spare: int | None = None, strays: bool = T
     for process in processes:
         system.kill_pid(process.pid)
     if strays:
-        marked = [(m.get("ZCLUSTER_PROCESS") != "supervisor", p) for p, m in system.find_processes(directory)]
-        for _, pid in sorted(marked):
-            if pid != spare:
-                system.kill_pid(pid)
+        system.kill_all(directory, spare=spare)
     give_up = time.monotonic() + 5
     for process in processes:
         process.exited(give_up - time.monotonic())

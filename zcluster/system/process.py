@@ -165,6 +165,23 @@ def find_processes(directory: Path | str) -> list[tuple[int, dict[str, str]]]:
     return found
 
 
+def kill_all(directory: Path | str, *, spare: int | None = None) -> None:
+    """SIGKILL the processes that `find_processes` lists, except `spare`, and the process groups of their dead children.
+
+    A parent kills a child's group when it reaps the child. If the parent were killed just before, the group would
+    survive, and its processes need not carry the cluster's marks.
+    """
+    found = [(marks.get("ZCLUSTER_PROCESS") != "supervisor", pid) for pid, marks in find_processes(directory)]
+    living = [pid for _, pid in sorted(found) if pid != spare]  # supervisors first: they would start the others again
+    unreaped = []
+    for pid in platform.process_ids() if living else ():
+        with suppress(OSError):  # hidden from this user
+            if (stat := read_stat(pid)) is not None and stat.dead and stat.parent in living:
+                unreaped.append(pid)
+    for pid in (*unreaped, *living):
+        kill_pid(pid)
+
+
 def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bool:
     """Whether a process is meant for the cluster in a directory: it works there; or it was started for what had this
     path then, and does not work for another cluster, as it does if that has been moved since."""

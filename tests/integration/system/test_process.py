@@ -23,6 +23,14 @@ from zcluster.system import run_files
 from zcluster.transport.liveness import ProcessWatch
 
 SLEEPER = "import signal\nwhile True: signal.pause()"
+LEAVES_A_GROUP = """
+import os, signal, subprocess
+if not os.fork():
+    os.setsid()
+    os.write(1, b"%d %d" % (os.getpid(), subprocess.Popen(["/bin/sleep", "600"], env={}).pid))
+    os._exit(0)
+signal.pause()
+"""
 
 
 def spawn(tmp_path: Path, *arguments: str, **variables: str) -> system.Process:
@@ -202,6 +210,17 @@ def test_find_processes_includes_one_that_dies_when_another_is_killed(tmp_path: 
     finally:
         for child in children:
             end(child)
+
+
+def test_kill_all_ends_the_group_of_a_child_that_was_not_reaped(tmp_path: Path) -> None:
+    parent = spawn(tmp_path, "-c", LEAVES_A_GROUP)
+    try:
+        child, grandchild = map(int, until(lambda: (tmp_path / "log").read_text().split()))
+        until(lambda: system.read_stat(child).dead)
+        system.kill_all(tmp_path)
+        until(lambda: (stat := system.read_stat(grandchild)) is None or stat.dead)
+    finally:
+        end(parent)
 
 
 def test_owner_is_watched_by_pid_and_start(tmp_path: Path) -> None:

@@ -67,11 +67,13 @@ def read_stat(pid: int) -> Stat | None:
         raise PermissionError(errno.EACCES, f"process {pid} is hidden from this user") from None
     except (psutil.NoSuchProcess, ValueError, FileNotFoundError, ProcessLookupError):
         return None
-    session = 0
+    session = parent = 0
     with suppress(OSError):
         session = os.getsid(pid)
+    with suppress(psutil.Error, OSError):
+        parent = process.ppid()
     dead = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
-    return Stat(dead, status == psutil.STATUS_STOPPED, session, start_ticks)
+    return Stat(dead, status == psutil.STATUS_STOPPED, session, start_ticks, parent)
 
 
 def life(pid: int, start_ticks: int | None = None, namespace: str | None = None) -> Life:

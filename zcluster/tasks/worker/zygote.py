@@ -134,6 +134,14 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
         os._exit(code)
 
 
+def _kill(pid: int) -> None:
+    """Kill a child together with its process group, because this process may not live to reap it."""
+    with suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
+
+
 def _reap(pid: int) -> int:
     """Wait for a child and return its exit code, negative for a signal.
 
@@ -306,17 +314,14 @@ class Forker(ABC):
         """Kill and reap all runners, with their process groups."""
         running = [pid for pid in self._runners.values() if pid]
         for pid in running:
-            os.kill(pid, signal.SIGKILL)
+            _kill(pid)
         for pid in running:
             _reap(pid)
 
     def _on_worker_gone(self, pid: int, end: socket.socket) -> None:
         """Kill a runner whose worker has closed the connection or died."""
         self._reactor.unwatch(end.fileno())
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(pid, signal.SIGKILL)
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
+        _kill(pid)
 
     def _on_exit(self, pid: int, pidfd: int, end: socket.socket) -> None:
         self._reactor.unwatch(pidfd)
