@@ -1,4 +1,4 @@
-"""Virtual environments for the scripts in bin/ that need other packages, or another Python, than `.venv` has."""
+"""Environments for the scripts in bin/ that need other packages, or another Python, than `.venv` has."""
 
 from __future__ import annotations
 
@@ -55,6 +55,31 @@ def _install(directory: Path, requirements: Sequence[str], python: str, without_
     subprocess.run([*install, *requirements], check=True)
     if without_dependencies:
         subprocess.run([*install, "--no-deps", *without_dependencies], check=True)
+
+
+def make_conda_environment(prefix: Path, packages: Sequence[str]) -> Path:
+    """Install conda-forge's `packages`, which include Python, unless they are there, and return the interpreter.
+
+    Raises:
+        FileNotFoundError: the packages have to be installed, and micromamba is missing.
+        CalledProcessError: the installation failed.
+    """
+    stamp = prefix / "stamp"
+    wanted = repr((prefix, packages))
+    with locked(prefix):
+        if not (stamp.exists() and stamp.read_text() == wanted):
+            if not shutil.which("micromamba"):
+                raise FileNotFoundError(
+                    f"micromamba is not on PATH, and is needed to install {', '.join(packages)} from conda-forge. "
+                    "Install it (`brew install micromamba`, `conda install -c conda-forge micromamba`, or see "
+                    "https://mamba.readthedocs.io), and run this again"
+                )
+            print(f"installing conda-forge's {', '.join(packages)} in {prefix}", flush=True)
+            shutil.rmtree(prefix, ignore_errors=True)
+            options = ["--quiet", "--yes", "--no-pyc", "--override-channels", "--channel=conda-forge"]
+            subprocess.run(["micromamba", "create", *options, "--prefix", prefix, *packages], check=True)
+            stamp.write_text(wanted)
+    return prefix / "bin" / "python"
 
 
 def loopback_only() -> list[str]:

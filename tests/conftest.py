@@ -14,6 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.costs", "tests.depth", "tests.quick", "tests.skips"]
+collect_ignore = ["libraries"]  # unless it is named, as by `bin/test --libraries`
 
 # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. The processes that tests signal would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -138,7 +138,8 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", "test --portable"]
+    tests = ["test --libraries fail", "test --portable"]
+    assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", *tests]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
@@ -182,6 +183,15 @@ def test_each_given_python_is_tried_and_a_missing_micromamba_is_named(
     assert [python.name for python in choose(["free"], True)] == ["conda-3.12.3", "3.14.0t", "conda-3.15"]
     with pytest.raises(SystemExit, match="old is not a Python"):
         choose(["old"], False)
+
+
+def test_the_libraries_say_how_to_get_micromamba(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = load_script("test")
+    monkeypatch.syspath_prepend(ROOT / "bin")
+    monkeypatch.setattr(script, "LIBRARIES", tmp_path / "libraries")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(SystemExit, match=r"micromamba is not on PATH.*brew install micromamba"):
+        script.install_libraries()
 
 
 def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) -> None:
