@@ -57,7 +57,8 @@ from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import Failure
 from zcluster.tasks.hosting import Hosted, Placement
 
-PROTOCOL: Final = 5
+PROTOCOL: Final = 6
+"""Also covers the classes and functions that tasks pickle. `tests/data/protocols` records them all."""
 INLINE_BYTES_MAX: Final = 64 << 10
 MESSAGE_BYTES_MAX: Final = 8 << 30
 """Arguments and results may be as large as memory allows; the socket directory is private to the user."""

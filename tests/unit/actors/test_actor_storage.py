@@ -86,13 +86,15 @@ def start_with_kept(backend: Any, text: str) -> ActorRecord | None:
     return ActorFiles(backend.spec.path).read("a")
 
 
-def test_kept_actor_goes_on_with_its_next_incarnation_and_uses_up_no_restart(backend) -> None:
-    record = start_with_kept(backend, KEPT_SAMPLE % (p.PYTHON, p.PROTOCOL))
+@pytest.mark.parametrize("protocol", [5, p.PROTOCOL])
+def test_kept_actor_goes_on_with_its_next_incarnation_and_uses_up_no_restart(backend, protocol) -> None:
+    record = start_with_kept(backend, KEPT_SAMPLE % (p.PYTHON, protocol))
+    assert f'"protocol":{protocol},' in (backend.spec.path / "actors" / "a.json").read_text()
     assert (record.state, record.incarnation, record.deaths, record.worker_process) == ("restarting", 3, 1, None)
     assert ActorFiles(backend.spec.path).recipe_path("a").read_bytes() == b"the recipe"
 
 
-@pytest.mark.parametrize("versions", [("2.7", p.PROTOCOL), (p.PYTHON, 0)])
+@pytest.mark.parametrize("versions", [("2.7", p.PROTOCOL), (p.PYTHON, 4), (p.PYTHON, p.PROTOCOL + 1)])
 def test_kept_actor_of_another_version_is_dead_and_says_why(backend, versions) -> None:
     record = start_with_kept(backend, KEPT_SAMPLE % versions)
     assert record.state == "dead"

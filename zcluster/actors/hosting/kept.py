@@ -21,6 +21,9 @@ from zcluster.actors.hosting.files import ActorFiles, link_or_copy, make_directo
 from zcluster.actors.hosting.records import DEAD, RESTARTING, STARTING, ActorRecord
 from zcluster.tasks.protocol import PROTOCOL, PYTHON
 
+RECIPE_PROTOCOL_MIN: Final = 5
+"""The oldest task protocol whose recipes runners can read. Recipes are users' data: avoid raising this."""
+
 
 class Kept(msgspec.Struct, frozen=True):
     """`python` and `protocol` say which runners can read the recipe."""
@@ -58,7 +61,9 @@ class KeptActors:
         make_directory(self._directory)
         with suppress(FileNotFoundError):  # the construction then fails, and says why
             link_or_copy(self._files.recipe_path(record.id), self._directory / f"{record.id}.recipe")
-        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(PYTHON, PROTOCOL, record)))
+        earlier = self.read(record.id)
+        protocol = PROTOCOL if earlier is None else earlier.protocol  # the recipe never changes
+        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(PYTHON, protocol, record)))
 
     def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
         """Put back the recipes of the kept actors that are not `present` in run/, and return their next records."""
@@ -80,7 +85,7 @@ class KeptActors:
         problem = "it was created with another version of Python or zcluster"
         try:
             make_directory(self._files.directory)
-            if (kept.python, kept.protocol) == (PYTHON, PROTOCOL):
+            if kept.python == PYTHON and RECIPE_PROTOCOL_MIN <= kept.protocol <= PROTOCOL:
                 link_or_copy(self._directory / f"{record.id}.recipe", self._files.recipe_path(record.id))
                 state = STARTING if record.state == STARTING else RESTARTING
                 return msgspec.structs.replace(record, state=state, cause="the cluster was stopped")

@@ -1,0 +1,109 @@
+"""Which shapes belong to which protocol.
+
+A new record in one of these packages counts as travelling until `LOCAL` says otherwise, so an omission fails a test.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tests.protocols.shapes import Shape, is_within
+from zcluster.actors import connection
+from zcluster.base import wire
+from zcluster.jobs import records
+from zcluster.tasks import protocol
+
+
+def _paths(text: str) -> tuple[str, ...]:
+    return tuple(f"zcluster.{name}" for name in text.split())
+
+
+class Protocol(NamedTuple):
+    """A set of shapes with one number.
+
+    Attributes:
+        raising: how to raise the number.
+        pickled: the places whose records, reducing classes, passed functions and pickled tuples belong to it.
+        encoded: the places whose Structs belong to it.
+        whole: the modules whose constants belong to it too, and the plain classes whose instances are pickled.
+    """
+
+    name: str
+    number: int
+    raising: str
+    pickled: tuple[str, ...] = ()
+    encoded: tuple[str, ...] = ()
+    whole: tuple[str, ...] = ()
+
+    def includes(self, shape: Shape) -> bool:
+        if shape.kind == "plain":
+            return shape.name in self.whole
+        if is_within(shape.name, self.whole):
+            return True
+        if is_within(shape.name, LOCAL) or shape.kind == "constant":
+            return False
+        return is_within(shape.name, self.pickled) or (shape.kind == "struct" and is_within(shape.name, self.encoded))
+
+
+PROTOCOLS = (
+    Protocol(
+        "tasks",
+        protocol.PROTOCOL,
+        "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
+        pickled=_paths(
+            "actors api._reconnect apps executor joblib jobs.execute jobs.hooks jobs.host jobs.transitions mapreduce "
+            "services tasks"
+        ),
+        whole=_paths(
+            "tasks.protocol tasks.queries mapreduce.codec.Codec "
+            "mapreduce.functions.FunctionJob mapreduce.job.Job mapreduce.streaming.job.StreamingJob"
+        ),
+    ),
+    Protocol(
+        "actors",  # services have the same protocol
+        connection.PROTOCOL,
+        "raise PROTOCOL in zcluster/actors/connection.py",
+        pickled=_paths(
+            "actors.cluster actors.handle actors.monitor actors.pickling actors.sources services.backend.Reading "
+            "services.cluster services.handle tasks.shipping.payload tasks.shipping.pickling"
+        ),
+        whole=_paths("actors.connection services.records"),
+    ),
+    Protocol(
+        "jobs",
+        records.FORMAT,
+        "raise FORMAT in zcluster/jobs/records.py, and go on reading the older formats",
+        pickled=_paths("jobs.replay"),
+        encoded=_paths("jobs"),
+        whole=_paths("jobs.records"),
+    ),
+    Protocol(
+        "cluster",
+        wire.VERSION,
+        "start a cluster version, as docs/extending.md describes",
+        encoded=_paths("base config consensus coordination machines node objects streams supervisor system transport"),
+        whole=_paths("base.wire"),
+    ),
+)
+
+LOCAL = _paths(
+    """
+    actors.backend actors.cycles actors.items actors.lifetime actors.link actors.server
+    actors.stacks actors.unseen
+    apps.application apps.consumer_part apps.parts
+    jobs.backlog jobs.calls jobs.info jobs.request jobs.workload jobs.transitions.Policy jobs.transitions.Version
+    jobs.transitions.Write
+    mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run
+    services.batching.Result services.batching.batching_of services.overview services.routing services.scaling
+    tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
+    tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
+    tasks.router tasks.running tasks.shared_files tasks.shipping.globals.changes tasks.shipping.globals.merging
+    tasks.shipping.program tasks.shipping.script tasks.shipping.selection tasks.shipping.setup.replay_plan
+    tasks.shipping.setup.scope tasks.shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
+    tasks.worker.output
+    """
+)
+"""The places whose records and functions never leave their process."""
+
+PICKLING = _paths("actors api apps executor joblib jobs mapreduce services tasks")
+"""The places that hand functions and classes of zcluster to a pickler."""
