@@ -32,6 +32,7 @@ nav: # in the order of docs/README.md
       - docs/checking.md
       - docs/simulator.md
       - docs/operations.md
+      - docs/moving.md
       - docs/metrics.md
       - docs/adapters.md
       - examples/README.md

@@ -9,6 +9,7 @@ Each file imports only those above it:
     report       build a `status.records.Status` from the replies of the processes
     operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
     inspect      read one node's files, list the router's tasks, verify that all states are equal
+    redeploy     carry the record of the deployed modules through a backup
     backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
     lifecycle    up, down, ls: by name, even if the cluster's description cannot be read

@@ -27,7 +27,10 @@ class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: that of its job runner in a status; "failing" if that runs, but a service or consumer has a problem;
-            "paused"; or "stopped" with the cluster.
+            "paused"; "stopped" with the cluster; or "inactive" in a restored, recovered or copied cluster.
+        python: the executable that its processes run on; without processes, that of its next start.
+        python_gone: that executable has been removed, so the module could not start again.
+        restart_pending: why `restart jobs` is due, if it is.
         service_details: empty while the cluster is stopped.
     """
 
@@ -39,6 +42,8 @@ class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
     deployed_ms: int
     directory: str
     python: str
+    python_gone: bool = False
+    restart_pending: str | None = None
     env_file: str | None
     functions: tuple[str, ...]
     services: tuple[str, ...]
@@ -48,11 +53,25 @@ class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 def describe_apps(cluster: Cluster) -> list[AppInfo]:
     """Describe the deployed modules, in the order of their names. Raises: InvalidInput, if their record is unusable."""
-    current = sorted(deployments.read(cluster.directory), key=lambda deployment: deployment.module)
+    inactive = deployments.read_inactive(cluster.directory)
+    if not inactive:
+        described = _describe_active(cluster, deployments.read(cluster.directory))
+    else:  # `read` would refuse the file of a copied directory
+        described = _describe_active(cluster, deployments.read_valid(cluster.directory))
+    for deployment in inactive:
+        described.append(msgspec.structs.replace(_describe(deployment, None, (), ()), state="inactive"))
+    return sorted(described, key=lambda app: app.module)
+
+
+def _describe_active(cluster: Cluster, current: Sequence[Deployment]) -> list[AppInfo]:
     if not current or not cluster.running:
         return [_describe(deployment, None, (), ()) for deployment in current]
     status = cluster.describe()
     runners = {runner.name: runner for runner in status.job_runners}
+    for name, runner in runners.items():
+        if name in status.outdated and runner.restart_pending is None:
+            running_version = status.outdated[name]
+            runner.restart_pending = f"it runs zcluster {running_version}, but {status.installed_version} is installed"
     return [
         _describe(
             msgspec.structs.replace(deployment, declared=deployments.declared_now(cluster.directory, deployment)),
@@ -81,7 +100,9 @@ def _describe(
         error=runner.error,
         deployed_ms=deployment.deployed_ms,
         directory=deployment.directory,
-        python=deployment.python or runner.python or sys.executable,
+        python=runner.python or deployment.python or sys.executable,
+        python_gone=runner.python_gone,
+        restart_pending=runner.restart_pending,
         env_file=deployment.env_file,
         functions=declared.functions,
         services=declared.services,

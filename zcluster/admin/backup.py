@@ -17,8 +17,11 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+import msgspec
+
 import zcluster
 from zcluster import config, events
+from zcluster.admin import redeploy
 from zcluster.admin.access import Access, ask_leader
 from zcluster.admin.operations import resolve
 from zcluster.base import wire
@@ -65,6 +68,7 @@ def backup(
         manifest = manifest_of(
             access.spec, source, checkpoint, zcluster=zcluster.__version__, created_ms=time.time_ns() // 1_000_000
         )
+        manifest = msgspec.structs.replace(manifest, deployments=redeploy.for_manifest(access.directory))
         if isinstance(target, Path):
             written = backup_file.write_backup(
                 disk, target, manifest, checkpoint, force=force, read_file=read_file, progress=progress

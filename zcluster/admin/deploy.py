@@ -42,10 +42,11 @@ def deploy(
     workers: Mapping[str, int] | None = None,
     max_jobs: int = 0,
     grace: float = deployments.GRACE_S,
+    directory: Path | None = None,
+    paths: Sequence[Path] = (),
+    python: Path | None = None,
 ) -> dict[str, Any]:
     """Have the supervisor keep a job runner alive for a module, in place of the one that the module has.
-
-    The module is imported from the current directory and PYTHONPATH, with this Python.
 
     Args:
         source: a module's name, or the path of a .py file.
@@ -54,6 +55,9 @@ def deploy(
         workers: queue -> the number of processes that serve only this queue.
         max_jobs: replace a process after this many runs; 0 means never.
         grace: the seconds that running jobs get when the job runner or their worker is stopped.
+        directory: the module's working directory, from which it is imported; by default the current one.
+        paths: further entries of the import path. Those of PYTHONPATH follow them.
+        python: the executable that runs the module; by default this one.
     Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
         replaces), `warnings` and `serving` (whether it has taken over; without a majority that happens later).
     Raises: InvalidInput (it cannot start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
@@ -61,12 +65,12 @@ def deploy(
     if env_file is not None:
         read_env_file(env_file)
     module, package_root = locate_module(source)
-    paths = [package_root, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    entries = [package_root, *paths, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     deployment = Deployment(
         module=module,
-        directory=os.getcwd(),
-        paths=tuple(os.path.abspath(entry) for entry in paths if entry),
-        python=sys.executable,
+        directory=os.path.realpath(directory or os.getcwd()),
+        paths=tuple(os.path.abspath(entry) for entry in entries if entry),
+        python=os.path.abspath(python or sys.executable),
         env_file=None if env_file is None else os.path.abspath(env_file),
         workers=dict(workers or {}),
         max_jobs=max_jobs,
@@ -82,18 +86,20 @@ def deploy(
 
 
 def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
-    """Return the current deployment of a module, which is given as for `deploy`. Raises: InvalidInput."""
+    """Return the active or inactive deployment of a module, which is given as for `deploy`. Raises: InvalidInput."""
     module, _ = locate_module(source)
-    return next((each for each in deployments.read_valid(cluster.directory) if each.module == module), None)
+    return next((each for each in deployments.read_all(cluster.directory) if each.module == module), None)
 
 
-def kept_env_file(previous: Deployment) -> Path | None:
-    """Return the environment file of a module's last deploy, or its counterpart in this release's directory."""
+def kept_env_file(previous: Deployment, directory: Path) -> Path | None:
+    """Return the environment file of a module's last deploy, or its counterpart in the new release's `directory`."""
     if previous.env_file is None:
         return None
     file = Path(previous.env_file)
-    if file.is_relative_to(previous.directory) and (own := file.relative_to(previous.directory).absolute()).exists():
-        return own
+    if file.is_relative_to(previous.directory):
+        counterpart = directory.resolve() / file.relative_to(previous.directory)
+        if counterpart.exists():
+            return counterpart
     return file
 
 
@@ -131,12 +137,11 @@ def _undeploy_stopped(directory: Path, modules: Sequence[str]) -> list[str]:
     except Conflict:
         raise Conflict(f"the cluster in {directory} is starting or stopping; try again in a moment") from None
     try:
-        current = deployments.read_valid(directory)
-        removed = deployments.select(current, modules)
-        deployments.save(directory, [deployment for deployment in current if deployment not in removed])
+        removed = [deployment.module for deployment in deployments.select(deployments.read_all(directory), modules)]
+        deployments.change(directory, deployments.read_valid(directory), removed)
     finally:
         run_files.unlock(held)
-    return [deployment.module for deployment in removed]
+    return removed
 
 
 def _require_current_release(cluster: Cluster) -> None:

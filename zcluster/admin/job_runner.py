@@ -31,7 +31,7 @@ from msgspec.structs import asdict, replace
 from zcluster.admin.job_program import JobProgram, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
-from zcluster.config import ClusterSpec, load_spec
+from zcluster.config import ClusterSpec, load_spec, place_of
 from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.jobs.processes import NotReady
 from zcluster.system import deployments
@@ -186,6 +186,7 @@ def main(arguments: list[str]) -> int:
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
     marks.hold(directory)
+    started = Report(python=sys.executable, python_file=place_of(sys.executable))
     with ExitStack() as opened:
         try:
             contents, fork, warnings = _load(load_spec(directory), deployment)
@@ -196,7 +197,9 @@ def main(arguments: list[str]) -> int:
         except Exception as error:
             _report_failure(directory, name, error)
             return 1
-        reporter = _Reporter(directory, name, Report(**asdict(application.declared()), warnings=tuple(warnings)))
+        reporter = _Reporter(
+            directory, name, replace(started, **asdict(application.declared()), warnings=tuple(warnings))
+        )
         if not deployment.deployed_ms:
             _wait_until_deployed(directory, deployment.number)
         LOGGER.info("%s runs %s from %s", name, contents.module.__name__, deployment.directory)

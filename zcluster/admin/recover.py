@@ -42,7 +42,7 @@ from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
-from zcluster.system import guests
+from zcluster.system import deployments, guests
 from zcluster.system.process import boot_id
 from zcluster.text.formatting import plural
 
@@ -113,6 +113,7 @@ def force_new(
         settings,
         rebuilt.seed(file_directories(PosixDisk(), spec, node)),
         nodes=(config.NodeSpec(node, replica_id),),
+        inactive=deployments.read_all(cluster.directory),
         aside=kept,
         copying=copying,
         lost=lost.append,

@@ -125,6 +125,7 @@ def describe(
         status.change = supervisor.change
         status.job_runners = supervisor.job_runners
         status.deployments_ignored = supervisor.deployments_ignored
+        status.deployments_inactive = list(deployments.read_inactive(spec.path))
         status.services = describe_services(supervisor.job_runners, stored.services)
         status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
         status.outdated = find_outdated(spec, supervisor, installed_version) if installed_version else {}

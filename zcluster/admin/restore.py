@@ -23,7 +23,7 @@ import errno
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -32,7 +32,7 @@ from typing import IO, Any, BinaryIO, Final
 import msgspec
 
 from zcluster import config, events, platform
-from zcluster.admin import lifecycle
+from zcluster.admin import lifecycle, redeploy
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
@@ -45,7 +45,8 @@ from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
-from zcluster.system import run_files
+from zcluster.system import deployments, run_files
+from zcluster.system.deployments import Deployment
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
@@ -112,9 +113,10 @@ def seed_from_backup(
             settings = with_fitting_quorum(settings)
         try:
             origin = from_backup(opened, settings)
+            inactive = redeploy.from_manifest(manifest)
         except ValueError as error:
             raise _unusable(path, error) from None
-    spec = seed_cluster(directory, name, settings, origin, ephemeral=ephemeral, copying=copying)
+    spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
     place = "a pipe" if path.parent == DESCRIPTORS else str(path)
     events.record_first(
         spec.path, "restored", file=place, of=manifest.cluster, keys=manifest.keys, index=manifest.index
@@ -138,6 +140,7 @@ def seed_cluster(
     origin: SeedState,
     *,
     nodes: tuple[NodeSpec, ...] | None = None,
+    inactive: Sequence[Deployment] = (),
     ephemeral: bool = False,
     aside: Path | None = None,
     copying: Copying = _silent,
@@ -148,6 +151,7 @@ def seed_cluster(
     Args:
         directory: absent or empty, unless `aside` gives a new name for its contents.
         nodes: by default n1, n2 ... as many as the settings say.
+        inactive: the deployments of the original cluster. They are recorded, but not started.
         lost: see `node.backup.seed_nodes`.
     Raises: Conflict (the directory is not empty), InvalidInput, StorageError. Then nothing was made.
     """
@@ -166,6 +170,11 @@ def seed_cluster(
         origin.machine.kv.revision = first_revision(origin.machine.kv.revision, time.time_ns() // MS)
         seed_nodes(lambda _: PosixDisk(), spec, origin, progress=partial(copying, "copying"), lost=lost)
         save_spec(spec)
+        if inactive:
+            try:
+                deployments.save(spec.path, (), inactive)
+            except OSError as error:
+                raise run_files.unwritable(directory, error) from None
         _move(Path(spec.directory), directory, aside)
     return config.load_spec(directory)
 

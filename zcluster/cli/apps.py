@@ -27,11 +27,11 @@ def apps(app: App) -> None:
     cluster = app.cluster()
     described = describe_apps(cluster)
     app.emit({"cluster": cluster.name, "apps": plain(described)})
-    sections = ("\n".join(map(escape, _lines(one))) for one in described)
+    sections = ("\n".join(map(escape, _lines(one, app.command))) for one in described)
     app.show("\n\n".join(sections) or f"Nothing is deployed. To deploy a module: {app.command} deploy MODULE")
 
 
-def _lines(deployed: AppInfo) -> Iterator[str]:
+def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
     from zcluster.cli.job_controls import relative_text
 
     facts = [deployed.state, f"deployed {relative_text(deployed.deployed_ms / 1000)}"]
@@ -39,6 +39,12 @@ def _lines(deployed: AppInfo) -> Iterator[str]:
     facts += [plural(deployed.restarts, "restart")] if deployed.restarts else []
     yield f"{deployed.module}: {', '.join(facts)}"
     rows = [("error", deployed.error), ("directory", deployed.directory), ("python", deployed.python)]
+    if deployed.restart_pending:
+        rows.append(("restart", f"pending, because {deployed.restart_pending}. Run: {command} restart jobs"))
+    if deployed.python_gone:
+        rows.append(("problem", "that Python has been removed; deploy the module again with another"))
+    if deployed.state == "inactive":
+        rows.append(("problem", f"only the original of this cluster ran it. To deploy it here, see: {command} status"))
     rows += [("env file", deployed.env_file), *(("job", name) for name in deployed.functions[:JOBS_SHOWN_MAX])]
     if (hidden := len(deployed.functions) - JOBS_SHOWN_MAX) > 0:
         rows.append(("job", f"and {hidden:,} more; --json lists all"))

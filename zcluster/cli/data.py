@@ -519,8 +519,10 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
 
     Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
     revision jumps above any revision that the original cluster can have issued.
+
+    Deployed modules are not started. The command prints the `deploy` commands that start them.
     """
-    from zcluster.admin import restore
+    from zcluster.admin import redeploy, restore
     from zcluster.cli.clusters import StepReporter, show_ending
 
     source = _source(file)
@@ -545,8 +547,22 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
         if made:
             app.say(f"interrupted; the new cluster keeps running: {app.command} status, {app.command} down --purge")
         raise
-    app.emit({**report, "restored": _manifest_fields(file, manifest)})
+    commands = redeploy.commands(cluster.directory, app.command)
+    app.emit({**report, "restored": _manifest_fields(file, manifest), "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
+    _show_inactive_deployments(app, cluster.directory)
+    if manifest.deployments is None:
+        app.say(
+            "\nThis backup is of an earlier release, and does not record what was deployed. No job, schedule, service "
+            f"or consumer runs until you deploy its module again: {app.command} deploy MODULE"
+        )
+
+
+def _show_inactive_deployments(app: App, directory: Path) -> None:
+    from zcluster.admin import redeploy
+
+    for line in redeploy.advice(directory, app.command):
+        app.show(escape(line))
 
 
 # -- recover ----------------------------------------------------------------------------------------------------------
@@ -576,7 +592,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
     cluster with weak durability (interval, none) has lost a node whose vote it needs after a power failure.
     """
-    from zcluster.admin import recover
+    from zcluster.admin import recover, redeploy
     from zcluster.cli.clusters import StepReporter, show_ending
     from zcluster.errors import InvalidInput
 
@@ -601,8 +617,11 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
         click.confirm(f"Create a new cluster from {node} alone?", abort=True, err=True)
     began = time.monotonic()
     recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app), partial(_show_copying, app))
-    app.emit({**report, "recovered_from": _finding_fields(findings[node]), "kept": str(kept)})
+    commands = redeploy.commands(recovered.directory, app.command)
+    origin = {"recovered_from": _finding_fields(findings[node]), "kept": str(kept)}
+    app.emit({**report, **origin, "deploy_commands": commands})
     show_ending(app, recovered, report, time.monotonic() - began)
+    _show_inactive_deployments(app, recovered.directory)
     for name in report["lost_files"]:
         app.say(f"LOST: no node has an intact copy of {name}; reading its records fails until they are trimmed")
     app.say(f"\nThe old cluster is kept, stopped: {kept}")

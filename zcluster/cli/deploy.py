@@ -88,6 +88,26 @@ def _contents_text(declared: Declared) -> str:
 
 @verb("deploy")
 @click.argument("module")
+@click.option(
+    "--directory",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Import MODULE from DIR and run it there (default: the current directory).",
+)
+@click.option(
+    "--path",
+    "paths",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Add DIR to the module's import path, as PYTHONPATH does. Repeatable.",
+)
+@click.option(
+    "--python",
+    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+    metavar="FILE",
+    help="Run MODULE with this Python, in which zcluster must be installed (default: that of this command).",
+)
 @env_file_option
 @click.option("--no-env-file", is_flag=True, help="Drop the environment file of the module's previous deploy.")
 @click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the start (default 60s).")
@@ -100,6 +120,9 @@ def _contents_text(declared: Declared) -> str:
 def deploy(
     app: App,
     module: str,
+    directory: Path | None,
+    paths: tuple[Path, ...],
+    python: Path | None,
     env_file: Path | None,
     no_env_file: bool,
     timeout: float,
@@ -128,13 +151,15 @@ def deploy(
     if foreground or reload:
         if grace is not None or click.get_current_context().get_parameter_source("timeout") is not DEFAULT:
             raise click.UsageError("--grace and --timeout have no effect in the foreground; leave them out")
+        if directory or paths or python:
+            raise click.UsageError("--directory, --path and --python do not work in the foreground; leave them out")
         _run_in_foreground(app, module, env_file, workers, max_jobs, reload)
         return
     cluster = app.running_cluster()
     previous = deployment_of(cluster, module)
     kept = previous or Deployment(module=module, directory="")
     if env_file is None and not no_env_file:
-        env_file = kept_env_file(kept)
+        env_file = kept_env_file(kept, directory or Path())
     if env_file is None and (unshared := unshared_variables(cluster)):
         names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
         app.say(f"The module does not get these variables of your shell; if it needs them, use --env-file: {names}")
@@ -147,6 +172,9 @@ def deploy(
         workers={queue: count for queue, count in (kept.workers | workers).items() if count},
         max_jobs=kept.max_jobs if max_jobs is None else max_jobs,
         grace=kept.grace_s if grace is None else grace,
+        directory=directory,
+        paths=paths,
+        python=python,
     )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
     _announce(app, runner, previous)

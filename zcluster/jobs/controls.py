@@ -106,9 +106,24 @@ def _stored_under(name: str) -> Steps[dict[str, bytes]]:
     return found
 
 
+def _left_behind_by(function: str) -> Steps[dict[str, bytes]]:
+    """Return the keys and values of the schedule that a function has declared, where no job runner has it any more."""
+    found = {}
+    for queue in (yield from queue_names()):
+        keys = QueueKeys(queue)
+        value = yield from read(keys.schedules + function)
+        if value is None:
+            continue
+        runners = yield from live_runners(keys, "")
+        if not any(function in runner.functions and not runner.draining for runner in runners.values()):
+            found[keys.schedules + function] = value
+    return found
+
+
 def unschedule(name: str) -> Steps[bool]:
+    """Delete the stored schedule of this name, or else the declared schedule of an undeployed function of this name."""
     name = options.checked_name("the name of a schedule", name)
-    while existing := (yield from _stored_under(name)):
+    while existing := (yield from _stored_under(name)) or (yield from _left_behind_by(name)):
         if (yield from _commit([Write(key, value, None) for key, value in existing.items()])):
             return True
     return False

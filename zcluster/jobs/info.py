@@ -158,6 +158,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
         oldest_due_at: since when the oldest job that is due has waited. In a large queue, only the jobs that are next
             count.
         undeployed: function -> its waiting jobs, if no job runner has that function.
+        undeployed_schedules: the declared and stored schedules whose function no job runner has.
         problems: a sentence for each reason why jobs cannot run.
         recent_failures: the ids of up to 20 failed jobs, newest first.
         totals: state -> the jobs that have ended so since the oldest job runner started.
@@ -184,6 +185,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     unstartable: dict[str, str] = {}
     paused: bool = False
     gives_way: bool = False
+    undeployed_schedules: list[ScheduleInfo] = []
 
 
 def seconds(time: int) -> float | None:

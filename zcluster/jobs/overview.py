@@ -112,7 +112,7 @@ def queues(directory: str) -> Steps[list[QueueInfo]]:
     infos = []
     for name in (yield from queue_names()):
         info = yield from _queue_info(QueueKeys(name), directory)
-        if info.runners or any(info.counts.values()) or info.schedules or info.paused:
+        if info.runners or any(info.counts.values()) or info.schedules or info.undeployed_schedules or info.paused:
             infos.append(info)
     return infos
 
@@ -136,6 +136,9 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
     is_paused = (yield from read(keys.paused)) is not None
     problems = _problems(keys.queue, counts["waiting"] + (0 if runners else counts["running"]), undeployed, deployed)
     problems += [f"the jobs of {function} wait, because {why}" for function, why in unstartable.items()]
+    schedules = yield from _schedules(keys, deployed)
+    undeployed_schedules = [schedule for schedule in schedules if schedule.function not in deployed]
+    undeployed_schedules += yield from _undeployed_declared_schedules(keys, runners)
     return QueueInfo(
         name=keys.queue,
         counts=dict(counts.items()),
@@ -143,7 +146,8 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         delayed=summary.delayed,
         oldest_due_at=seconds(summary.oldest_due),
         runners=_runner_infos(runners),
-        schedules=(yield from _schedules(keys, deployed)),
+        schedules=schedules,
+        undeployed_schedules=undeployed_schedules,
         undeployed=undeployed,
         problems=problems + [f"queue {keys.queue!r} is paused"] * is_paused,
         recent_failures=summary.recent_failures,
@@ -248,6 +252,24 @@ def _schedules(keys: QueueKeys, deployed: set[str]) -> Steps[list[ScheduleInfo]]
         is_overdue = info.function in deployed and info.next_at is not None and info.next_at < overdue_before
         is_held = is_overdue and job_id and (yield from _is_unfinished(keys, job_id))
         infos.append(replace(info, held_by=job_id) if is_held else info)
+    return infos
+
+
+def _undeployed_declared_schedules(keys: QueueKeys, runners: Runners) -> Steps[list[ScheduleInfo]]:
+    """Return the schedules that functions have declared, if no job runner has their module any more.
+
+    If a job runner has the module without the function, the code has dropped the schedule on purpose.
+    """
+    modules = {function.partition(":")[0] for function in _deployed(runners)}
+    for runner in runners.values():
+        if not runner.draining:
+            modules.update(runner.modules)
+    infos = []
+    for key, value in (yield from listing(keys.schedules)).items():
+        function = key[len(keys.schedules) :]
+        record = records.SCHEDULE.try_read(value)
+        if record is not None and function.partition(":")[0] not in modules:
+            infos.append(_schedule_info(function, record.text, record.timezone, record.next))
     return infos
 
 

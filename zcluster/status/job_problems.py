@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.base.problems import Fix, Problem
 from zcluster.status.replies import JobRunner
+from zcluster.system.deployments import Deployment
 from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
@@ -22,17 +23,54 @@ FUNCTIONS_MAX: Final = 5
 
 
 def explain_jobs(
-    runners: Sequence[JobRunner], queues: Sequence[QueueInfo], deployments_ignored: str | None
+    runners: Sequence[JobRunner],
+    queues: Sequence[QueueInfo],
+    deployments_ignored: str | None,
+    inactive: Sequence[Deployment] = (),
 ) -> Iterator[tuple[Problem, list[Fix]]]:
-    """Yield each problem of the job runners and the queues, with its fixes."""
-    yield from _of_runners(runners, deployments_ignored)
-    yield from _of_queues(runners, queues)
+    """Yield each problem of the job runners and the queues, with its fixes.
+
+    Args:
+        deployments_ignored: why the cluster's file of deployments does not count, if it does not.
+        inactive: the deployments of the cluster that this one was restored, recovered or copied from.
+    """
+    yield from _of_deployments(deployments_ignored, inactive)
+    yield from _of_runners(runners)
+    yield from _of_queues(runners, queues, inactive)
+    yield from _of_schedules(runners, queues, inactive)
     yield from _of_controls(queues)
 
 
-def _of_runners(runners: Sequence[JobRunner], deployments_ignored: str | None) -> Iterator[tuple[Problem, list[Fix]]]:
-    if deployments_ignored:
-        yield Problem("job_deployments_ignored", facts={"reason": deployments_ignored}), [_deploy("MODULE")]
+def _of_deployments(ignored: str | None, inactive: Sequence[Deployment]) -> Iterator[tuple[Problem, list[Fix]]]:
+    if ignored:
+        problem = Problem("job_deployments_ignored", facts={"reason": ignored})
+        if inactive:
+            yield problem, []
+        else:
+            yield problem, [_deploy("MODULE")]
+    for deployment in inactive:
+        facts = {"module": deployment.module, "parts": _parts_text(deployment)}
+        forget = Fix("undeploy", _operand(deployment.module), "if_unwanted")
+        yield Problem("job_deployment_inactive", facts=facts), [redeploy_fix(deployment), forget]
+
+
+def redeploy_fix(deployment: Deployment) -> Fix:
+    """Return the command that repeats a deployment."""
+    return Fix("deploy", deployment.deploy_arguments())
+
+
+def _parts_text(deployment: Deployment) -> str:
+    """Name the first few consumers, services and job functions of a deployment."""
+    names = [*sorted(deployment.declared.exclusive()), *deployment.declared.functions]
+    if not names:
+        return "its jobs, services and consumers"
+    listed = ", ".join(names[:FUNCTIONS_MAX])
+    if len(names) > FUNCTIONS_MAX:
+        return f"{listed} and {len(names) - FUNCTIONS_MAX:,} more"
+    return listed
+
+
+def _of_runners(runners: Sequence[JobRunner]) -> Iterator[tuple[Problem, list[Fix]]]:
     see_log = Fix("logs", ("jobs",))
     for runner in runners:
         name, facts = (runner.name,), {"module": runner.module}
@@ -42,14 +80,53 @@ def _of_runners(runners: Sequence[JobRunner], deployments_ignored: str | None) -
             yield Problem("job_runner_failed", name, facts | {"reason": runner.error}), [see_log]
         elif runner.deployed and runner.state == "starting" and runner.quick_deaths >= CRASHES_MIN:
             yield Problem("job_runner_crashing", name, facts | {"reason": runner.exit}), [see_log]
+        elif runner.deployed and runner.python_gone:
+            fix = Fix("deploy", ("--directory", runner.directory or ".", *_operand(runner.module or "MODULE")))
+            yield Problem("job_runner_python_gone", name, facts | {"python": runner.python}), [fix]
+        elif runner.deployed and runner.restart_pending:
+            facts |= {"python": runner.python, "reason": runner.restart_pending}
+            yield Problem("job_runner_restart_pending", name, facts), [Fix("restart", ("jobs",))]
 
 
-def _of_queues(runners: Sequence[JobRunner], queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fix]]]:
-    # Deploying again does not help a module whose job runner is on its way, or has a problem of its own.
-    pending = {r.module for r in runners if r.deployed and (r.state != "running" or r.paused)}
+def _pending_modules(runners: Sequence[JobRunner]) -> set[str | None]:
+    """Return the modules whose job runner is on its way, or has a problem of its own. A deploy does not help them."""
+    return {runner.module for runner in runners if runner.deployed and (runner.state != "running" or runner.paused)}
+
+
+def _deploy_fixes(function: str, runners: Sequence[JobRunner], inactive: Sequence[Deployment]) -> list[Fix]:
+    """Return the deploy that would bring a function, unless its job runner is pending."""
+    module = _module_of(function)
+    for deployment in inactive:
+        if deployment.module == module or function in deployment.declared.functions:
+            return [redeploy_fix(deployment)]
+    if module in _pending_modules(runners):
+        return []
+    return [_deploy(module)]
+
+
+def _of_schedules(
+    runners: Sequence[JobRunner], queues: Sequence[QueueInfo], inactive: Sequence[Deployment]
+) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Explain the schedules whose function no job runner has. A pending job runner may be about to bring them."""
+    if _pending_modules(runners):
+        return
+    for queue in queues:
+        for schedule in queue.undeployed_schedules[:FUNCTIONS_MAX]:
+            name = schedule.name or schedule.function
+            fixes = _deploy_fixes(schedule.function, runners, inactive)
+            if not inactive:  # else the deploy is what is missing
+                fixes.append(Fix("jobs", ("unschedule", *_operand(name)), "if_unwanted"))
+            facts = {"queue": queue.name, "schedule": name, "function": schedule.function}
+            yield Problem("job_schedule_not_deployed", facts=facts), fixes
+
+
+def _of_queues(
+    runners: Sequence[JobRunner], queues: Sequence[QueueInfo], inactive: Sequence[Deployment]
+) -> Iterator[tuple[Problem, list[Fix]]]:
+    pending = _pending_modules(runners)
     for queue in queues:
         missing = sorted(queue.undeployed.items(), key=lambda item: -item[1])[:FUNCTIONS_MAX]
-        fixes = {name: [] if _module_of(name) in pending else [_deploy(_module_of(name))] for name, _ in missing}
+        fixes = {name: _deploy_fixes(name, runners, inactive) for name, _ in missing}
         waiting = queue.counts["waiting"]
         if any(runner.state != "draining" for runner in queue.runners):
             for function, count in missing:
@@ -59,7 +136,7 @@ def _of_queues(runners: Sequence[JobRunner], queues: Sequence[QueueInfo]) -> Ite
             interrupted = 0 if queue.runners else queue.counts["running"]
             problem = Problem("jobs_without_runner", facts={"queue": queue.name, "waiting": waiting + interrupted})
             remedies = [fix for of_function in fixes.values() for fix in of_function]
-            yield problem, remedies if fixes or pending else [_deploy("MODULE")]
+            yield problem, remedies if fixes or pending or inactive else [_deploy("MODULE")]
 
 
 def _of_controls(queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fix]]]:

@@ -111,7 +111,9 @@ def explain_deployments(status: Status) -> Findings:
     """Return the problems of jobs, services and consumers, and their fixes without duplicates."""
     problems: list[Problem] = []
     fixes: list[Fix] = []
-    of_jobs = explain_jobs(status.job_runners, status.job_queues or (), status.deployments_ignored)
+    of_jobs = explain_jobs(
+        status.job_runners, status.job_queues or (), status.deployments_ignored, status.deployments_inactive
+    )
     for problem, remedies in (*of_jobs, *explain_apps(status.services, status.consumers)):
         problems.append(problem)
         for fix in remedies:

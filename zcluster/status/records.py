@@ -11,6 +11,7 @@ from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
 from zcluster.status.replies import Change, Durations, JobRunner, NodeReply, RouterReply
+from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
     from zcluster.jobs.info import QueueInfo
@@ -260,6 +261,7 @@ class Status(Struct, kw_only=True):
     job_queues: list[QueueInfo] | None = None
     job_runners: list[JobRunner] = []
     deployments_ignored: str | None = None
+    deployments_inactive: list[Deployment] = []
     services: list[ServiceStatus] = []
     consumers: list[ConsumerStatus] = []
     supervisor: SupervisorStatus | None = None

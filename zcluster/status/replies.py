@@ -54,7 +54,14 @@ class ChildProcess(Struct, kw_only=True):
 
 
 class JobRunner(Reply, kw_only=True):
-    """The process of a deployed module. `state`: "starting", "running", "failed" or "retiring"."""
+    """The process of a deployed module.
+
+    Attributes:
+        state: "starting", "running", "failed" or "retiring".
+        python: the executable of its process; without a process, that of its next start.
+        python_gone: it runs, but could not start again, because the executable has been removed.
+        restart_pending: why its next start will use another Python, if it will.
+    """
 
     name: str
     state: str
@@ -62,6 +69,8 @@ class JobRunner(Reply, kw_only=True):
     module: str | None = None
     directory: str | None = None
     python: str | None = None
+    python_gone: bool = False
+    restart_pending: str | None = None
     deployed_ms: int | None = None
     pid: int | None = None
     version: str | None = None

@@ -59,6 +59,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         size_bytes, blake2b: Of the checkpoint in it.
         files, files_bytes: The number and total size of the files behind the checkpoint, such as stream segments.
+        deployments: The modules that were deployed, see `admin.redeploy`. None in the backups of earlier releases,
+            which also ignore this field when they read one.
     """
 
     format: int = 1
@@ -78,6 +80,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     blake2b: str = ""
     files: int = 0
     files_bytes: int = 0
+    deployments: list[dict[str, Any]] | None = None
 
     @property
     def body_bytes(self) -> int:

@@ -17,6 +17,7 @@ that a child inherits no state from the supervisor.
     reconcile    brings the nodes and workers to the desired counts, step by step, and reports to the waiting clients
     deploy       replaces a job runner once its successor has imported the new code
     children     the processes: started, adopted, stopped, collected; what the user wants of them
+    interpreters the Python that a job runner uses, and whether its next start will use another
     oom          evidence that a dead child had run out of memory
     plan         pure: the next steps from the current nodes to the desired ones
     restart      pure: what a child's death means and when it starts again

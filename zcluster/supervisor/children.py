@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -23,6 +22,7 @@ from zcluster import __version__
 from zcluster.base.types import MS, SECOND
 from zcluster.config import FRESH, ClusterSpec
 from zcluster.errors import InvalidInput
+from zcluster.supervisor.interpreters import describe_python
 from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
     EXIT_DATA_REFUSED,
@@ -565,7 +565,7 @@ class Fleet:
             "error": report.error if report is not None and state == "failed" else None,
             "module": deployment and deployment.module,
             "directory": deployment and deployment.directory,
-            "python": deployment and (deployment.python or sys.executable),
+            **describe_python(deployment, child.process, current),
             "services": declared.services,
             "consumers": msgspec.to_builtins(declared.consumers),
             "env_file": deployment and deployment.env_file,

@@ -69,11 +69,12 @@ class Deployer:
     def undeploy(self, client: bytes, modules: list[str]) -> None:
         """Raises: InvalidInput, Conflict, OSError."""
         self._require_idle()
-        removed = deployments.select(self._fleet.deployments, modules)
+        known = (*self._fleet.deployments, *deployments.read_inactive(self._fleet.spec.path))
+        removed = [deployment.module for deployment in deployments.select(known, modules)]
         retiring = self._replace(removed, [])
-        for deployment in removed:
-            self._note("undeployed", module=deployment.module)
-        self._requests.reply(client, {"modules": [deployment.module for deployment in removed], "retiring": retiring})
+        for module in removed:
+            self._note("undeployed", module=module)
+        self._requests.reply(client, {"modules": removed, "retiring": retiring})
 
     def next_deadline(self) -> int:
         """Return the monotonic time of the next `turn` that is due."""
@@ -129,8 +130,7 @@ class Deployer:
         declared = Declared(functions=report.functions, services=report.services, consumers=report.consumers)
         new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS, declared=declared)
         self._require_exclusive(new)
-        replaced = [deployment for deployment in self._fleet.deployments if deployment.module == new.module]
-        retiring = self._replace(replaced, [new])
+        retiring = self._replace([new.module], [new])
         self._note("deployed", candidate.child, module=new.module)
         described = self._fleet.describe_job_runner(candidate.child)
         return described | {"functions": report.functions, "warnings": report.warnings, "retiring": retiring}
@@ -146,10 +146,9 @@ class Deployer:
                     f"Do not define or import it in both, or first run: {config.command(path)} undeploy {other.module}"
                 )
 
-    def _replace(self, old: list[Deployment], new: Iterable[Deployment]) -> list[int]:
-        """Save the changed deployments and apply them. Returns: the pids of the job runners that retire."""
-        kept = (*(deployment for deployment in self._fleet.deployments if deployment not in old), *new)
+    def _replace(self, modules: list[str], new: Iterable[Deployment]) -> list[int]:
+        """Replace the deployments of these modules, and apply that. Returns: the pids of the runners that retire."""
+        old = [deployment for deployment in self._fleet.deployments if deployment.module in modules]
         processes = [self._fleet.children[deployment.name].process for deployment in old]
-        deployments.save(self._fleet.spec.path, kept)
-        self._fleet.use_deployments(kept)
+        self._fleet.use_deployments(deployments.change(self._fleet.spec.path, self._fleet.deployments, modules, new))
         return [process.pid for process in processes if process is not None]

@@ -3,8 +3,9 @@
     <cluster>/deployments.json      the deployments; replaced atomically, and kept by `down`
     <cluster>/run/jobs.N.report     written by job runner N: the progress and outcome of its start, and later changes
 
-Deployments are not in the store, so a cluster that is restored from a backup has none. The file names the inode of its
-directory, so a copy of the directory has none either: a copy must not send the original's mail a second time.
+A copy of a cluster must not send the original's mail a second time. So a cluster that is restored or recovered has the
+original's deployments only as *inactive* ones: nothing runs them, and the status names each until its module is
+deployed or undeployed. The file names the inode of its directory, so the same holds for a copy of the directory.
 No environment variables are stored, because they hold secrets.
 """
 
@@ -82,6 +83,30 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         """The name of its process."""
         return f"{JOBS}.{self.number}"
 
+    def deploy_arguments(self) -> tuple[str, ...]:
+        """Return the arguments of `zcluster deploy` that repeat this deployment from any directory.
+
+        >>> Deployment(module="shop", directory="/srv/shop", max_jobs=5).deploy_arguments()
+        ('shop', '--directory', '/srv/shop', '--max-jobs', '5')
+        """
+        options = ["--directory", self.directory]
+        for path in self.paths:
+            if path != self.directory:
+                options += ["--path", path]
+        if self.python:
+            options += ["--python", self.python]
+        if self.env_file is not None:
+            options += ["--env-file", self.env_file]
+        for queue, count in self.workers.items():
+            options += ["--workers", f"{queue}={count}"]
+        if self.max_jobs:
+            options += ["--max-jobs", str(self.max_jobs)]
+        if self.grace_s != GRACE_S:
+            options += ["--grace", f"{self.grace_s:g}s"]
+        if self.module.startswith("-"):
+            return (*options, "--", self.module)
+        return (self.module, *options)
+
 
 class Report(Declared, frozen=True, kw_only=True):
     """The outcome of a job runner's start: the names of its jobs, services and consumers, or an error."""
@@ -93,24 +118,38 @@ class Report(Declared, frozen=True, kw_only=True):
     error: str = ""
     traceback: str = ""
     lacks_workers: bool = False  # that is the error
+    python: str = ""  # the job runner's `sys.executable`; earlier releases report neither this nor the next
+    python_file: str = ""  # `config.place_of` that executable at the start, which an upgrade in place changes
 
 
 class _File(msgspec.Struct, frozen=True):
     inode: int
     deployments: tuple[Deployment, ...]
+    inactive: tuple[Deployment, ...] = ()
+
+
+def _read_file(directory: Path) -> _File:
+    """Return the content of a cluster's file of deployments. Raises: InvalidInput, if the file is damaged."""
+    path = directory / FILE
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_File)
+    except FileNotFoundError:
+        return _File(0, ())
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise InvalidInput(f"{path} cannot be read ({error})") from None
+
+
+def _is_copy(saved: _File, directory: Path) -> bool:
+    try:
+        return saved.inode != directory.stat().st_ino
+    except OSError:
+        return True
 
 
 def read(directory: Path) -> tuple[Deployment, ...]:
     """Return a cluster's deployments. Raises: InvalidInput, if the file is damaged or belongs to another directory."""
-    path = directory / FILE
-    try:
-        saved = msgspec.json.decode(path.read_bytes(), type=_File)
-        is_copy = saved.inode != directory.stat().st_ino
-    except FileNotFoundError:
-        return ()
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InvalidInput(f"{path} cannot be read ({error})") from None
-    if is_copy and saved.deployments:
+    saved = _read_file(directory)
+    if saved.deployments and _is_copy(saved, directory):
         modules = ", ".join(deployment.module for deployment in saved.deployments)
         raise InvalidInput(f"this cluster is a copy of the one to which {modules} was deployed")
     return saved.deployments
@@ -124,10 +163,47 @@ def read_valid(directory: Path) -> tuple[Deployment, ...]:
         return ()
 
 
-def save(directory: Path, deployments: Iterable[Deployment]) -> None:
-    """Replace a cluster's deployments durably. Raises: OSError."""
-    content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments)))
+def read_inactive(directory: Path) -> tuple[Deployment, ...]:
+    """Return the deployments of the cluster that this one was restored, recovered or copied from.
+
+    Those whose modules have been deployed or undeployed here since are left out. A damaged file has none.
+    """
+    try:
+        saved = _read_file(directory)
+    except InvalidInput:
+        return ()
+    if _is_copy(saved, directory):
+        return (*saved.deployments, *saved.inactive)
+    return saved.inactive
+
+
+def read_all(directory: Path) -> tuple[Deployment, ...]:
+    """Return a cluster's active and inactive deployments."""
+    return (*read_valid(directory), *read_inactive(directory))
+
+
+def save(directory: Path, deployments: Iterable[Deployment], inactive: Iterable[Deployment] = ()) -> None:
+    """Replace a cluster's active and inactive deployments durably. Raises: OSError."""
+    content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments), tuple(inactive)))
     config.write_durably(directory / FILE, msgspec.json.format(content, indent=2))
+
+
+def change(
+    directory: Path, current: Iterable[Deployment], modules: Collection[str], new: Iterable[Deployment] = ()
+) -> tuple[Deployment, ...]:
+    """Remove the active and inactive deployments of some modules and add new ones, in one durable step.
+
+    Args:
+        current: the active deployments.
+        modules: the modules to remove. They include those of `new`.
+    Returns: the active deployments afterwards.
+    Raises: OSError.
+    """
+    kept = [deployment for deployment in current if deployment.module not in modules]
+    inactive = [deployment for deployment in read_inactive(directory) if deployment.module not in modules]
+    active = (*kept, *new)
+    save(directory, active, inactive)
+    return active
 
 
 def extra_grace_s(deployments: Iterable[Deployment]) -> float:

@@ -259,7 +259,8 @@ def test_a_restored_or_copied_cluster_starts_no_job_runner(client: Client, share
         assert z_json("-c", "restored", "jobs", "show", "mail")["state"] == "waiting"
         status = restored.status()
         assert status["job_runners"] == []
-        assert [problem["code"] for problem in status["problem_details"]] == ["jobs_without_runner"]
+        codes = [problem["code"] for problem in status["problem_details"]]
+        assert codes == ["job_deployment_inactive", "jobs_without_runner", "job_schedule_not_deployed"]
 
         restored.down()
         shutil.copy(shared.directory / "deployments.json", restored.directory)  # as `cp -r` would

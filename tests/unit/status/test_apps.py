@@ -147,7 +147,7 @@ def test_apps_shows_the_problems_of_the_status(changes: dict[str, Any], state: s
     declared = deployments.Declared(services=("Model",), consumers=(convert(CONSUMER, deployments.ConsumerReport),))
     deployments.save(tmp_path, [deployments.Deployment(module="shop", directory="/", number=1, declared=declared)])
     (app,) = describe_apps(Mock(directory=tmp_path, running=True, describe=lambda: status_of(**changes)))
-    assert app.state == state and line in "\n".join(_lines(app))
+    assert app.state == state and line in "\n".join(_lines(app, "zcluster"))
 
 
 def test_a_retiring_job_runner_declares_nothing() -> None:

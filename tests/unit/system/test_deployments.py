@@ -73,3 +73,17 @@ def test_an_env_file_that_cannot_be_read_again_is_refused(tmp_path: Path) -> Non
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InvalidInput, match="not a regular file"):
         read_env_file(tmp_path / "pipe")
+
+
+def test_a_copy_keeps_the_original_deployments_inactive_until_each_is_deployed_or_undeployed(tmp_path: Path) -> None:
+    mail = Deployment(module="mail", directory="/srv/mail", number=2)
+    (tmp_path / "original").mkdir()
+    deployments.save(tmp_path / "original", [SHOP, mail])
+    copy = shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    assert deployments.read_inactive(tmp_path / "original") == ()
+    assert deployments.read_inactive(copy) == (SHOP, mail)
+
+    deployments.change(copy, (), [SHOP.module], [SHOP])
+    assert (deployments.read(copy), deployments.read_inactive(copy)) == ((SHOP,), (mail,))
+    deployments.change(copy, [SHOP], ["mail"])
+    assert (deployments.read(copy), deployments.read_inactive(copy)) == ((SHOP,), ())
