@@ -16,6 +16,8 @@ Each file imports only those above it:
     deploy       deploy and undeploy modules of jobs
     apps         describe the deployed modules
     reload       start `jobs run` again when a source file changes
+    shared_descriptors
+                 the connections and files of an import that forks cannot share
     job_program  import a deployed module, and decide where its processes come from
     job_runner   the process that the supervisor keeps alive for a deployed module
     restore      create a cluster from a backup, atomically

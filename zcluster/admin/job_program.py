@@ -2,29 +2,29 @@
 
     fork --> import --> fork --> a trial process
 
-Usually the processes descend from the second fork, so the import happens once, and edits on disk have no effect. But a
-fork has none of its parent's threads, and shares its connections and the positions of its files with all other forks.
-If the import has left any of these, the processes descend from the first fork, and each imports the module itself.
-That is impossible if the import listens on a port: then the user gets a warning.
+If forks are proven safe, the processes descend from the second fork, and the import happens once. But a fork has none
+of its parent's threads (`fork_safety`), and shares its connections and the positions of its files with all other forks
+(`shared_descriptors`). If the import has left any of these, the processes descend from the first fork, and each imports
+the module itself. In portable mode they always do, in a new interpreter. They get the code of the application's own
+modules from this process, so later edits on disk have no effect in either case.
+
+A second import is impossible if the import listens on a port. Then the processes are forks, with a warning.
 """
 
 from __future__ import annotations
 
-import fcntl
 import io
 import logging
 import os
-import socket
-import stat
 import sys
-import threading
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
 from types import ModuleType
 from typing import Final, NamedTuple
 
 from zcluster import platform
+from zcluster.admin import shared_descriptors
+from zcluster.admin.shared_descriptors import LISTENER
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
@@ -35,11 +35,11 @@ from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import require_workers
 from zcluster.system import deployments
+from zcluster.tasks.shipping.setup import own_modules
+from zcluster.tasks.worker import fork_safety
 from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
-_FORK_AWARE_THREADS: Final = ("zcluster", "owner-watch", "sentry", "Otel")
-"""The beginnings of the names of threads that a fork does not need, or starts again by itself."""
 
 
 class JobProgram(NamedTuple):
@@ -48,6 +48,27 @@ class JobProgram(NamedTuple):
     contents: Contents
     fork: Fork
     warnings: list[str]
+
+
+class _SecondImport(NamedTuple):
+    """The import of the module, as each process repeats it.
+
+    Attributes:
+        path, arguments: `sys.path` and `sys.argv` before the first import.
+        code: of the application's own modules, by name.
+    """
+
+    source: str
+    logs: bool
+    path: list[str]
+    arguments: list[str]
+    code: dict[str, own_modules.Source]
+
+    def functions(self) -> Mapping[str, Function]:
+        sys.path[:] = self.path
+        sys.argv[:] = self.arguments
+        own_modules.Importer(on_import=lambda name: None).use(self.code, changed_files=[])
+        return Contents(_import(self.source, self.logs)).functions
 
 
 def load(
@@ -62,9 +83,11 @@ def load(
     """
     sys.path.insert(0, os.getcwd())
     with ExitStack() as on_error:
-        fork = Fork(partial(_functions_after_import, source, logs), workers, max_jobs, grace_s)
+        fork = Fork(None, workers, max_jobs, grace_s)
         on_error.callback(fork.close)
-        descriptors = set(_descriptors())
+        second_import = _SecondImport(source, logs, list(sys.path), list(sys.argv), code={})
+        earlier_descriptors = shared_descriptors.open_descriptors()
+        earlier_threads = fork_safety.thread_ids()
         module = _import(source, logs)
         contents = Contents(module)
         contents.require_complete()
@@ -72,26 +95,19 @@ def load(
             require_workers(spec)
         _check_reservations(contents, workers)
         _close_django_connections()
-        opened = [one for number in _descriptors() if number not in descriptors and (one := _describe(number, spec))]
-        unshareable = ", ".join(dict.fromkeys([*(one for one in opened if one != _LISTENER), *_threads()]))
-        unshareable = shorten(unshareable, NAMES_CHARACTERS_MAX)
+        _flush_log_handlers()
+        unshareable = shared_descriptors.describe_new(earlier_descriptors, spec.socket_directory)
+        unshareable += fork_safety.missing_threads(earlier_threads)
         others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
         warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
-        if unshareable and _LISTENER in opened:
-            warnings.append(
-                f"The jobs' processes are forks: they lack the threads of the import, and share its connections and "
-                f"files. If jobs use any of these, open it in on_start: {unshareable}"
-            )
-        elif unshareable:
-            warnings.append(
-                f"Each process imports {module.__name__} again, because forks cannot share {unshareable}. "
-                "To avoid that, set such things up in on_start"
-            )
-        if not unshareable or _LISTENER in opened:
+        warnings += _fork_warnings(module.__name__, unshareable)
+        if LISTENER in unshareable or (platform.CAN_RUN_USER_CODE_IN_FORKS and not unshareable):
             fork.close()
-            _flush_log_handlers()
-            fork = Fork(lambda: contents.functions, workers, max_jobs, grace_s)
+            fork = Fork(contents.functions, workers, max_jobs, grace_s)
             on_error.callback(fork.close)
+        else:
+            code = {name: own.source for name, own in own_modules.current().items()}
+            fork.load_in_each_process(second_import._replace(code=code).functions)
         try:
             fork.check_start(spec)
         except NotReady as error:
@@ -115,8 +131,25 @@ def _import(source: str, logs: bool) -> ModuleType:
     return module
 
 
-def _functions_after_import(source: str, logs: bool) -> Mapping[str, Function]:
-    return Contents(_import(source, logs)).functions
+def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
+    names = ", ".join(dict.fromkeys(one for one in unshareable if one != LISTENER))
+    names = shorten(names, NAMES_CHARACTERS_MAX)
+    if not names:
+        return []
+    if LISTENER in unshareable:
+        warning = (
+            f"The processes of {module} are forks, because its import listens on a port. They lack the threads of the "
+            f"import, and share its connections and files. Code that uses any of these can hang, crash or get wrong "
+            f"answers, so set it up in on_start or in a service's constructor: {names}"
+        )
+        return [warning]
+    if not platform.CAN_RUN_USER_CODE_IN_FORKS:  # the user can do nothing to avoid the second import
+        return []
+    warning = (
+        f"Each process imports {module} again, because forks cannot share {names}. "
+        "To avoid that, set such things up in on_start or in a service's constructor"
+    )
+    return [warning]
 
 
 def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
@@ -127,10 +160,6 @@ def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
             f"workers are reserved for the queue {unknown[0]!r}, but {known}; "
             f"correct the name, or end the reservation with --workers {unknown[0]}=0"
         )
-
-
-# -- what forks cannot share ------------------------------------------------------------------------------------------
-_LISTENER: Final = "a listening socket"
 
 
 def _close_django_connections() -> None:
@@ -151,44 +180,3 @@ def _flush_log_handlers() -> None:
     for reference in list(vars(logging)["_handlerList"]):
         with suppress(Exception):  # a broken handler must not stop the deploy
             reference().flush()
-
-
-def _threads() -> list[str]:
-    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
-        return ["gevent's patches"]
-    others = (thread.name for thread in threading.enumerate() if thread is not threading.main_thread())
-    return [f"the thread {name}" for name in others if not name.startswith(_FORK_AWARE_THREADS)]
-
-
-def _descriptors() -> list[int]:
-    directory = platform.DESCRIPTORS
-    return [int(name) for name in os.listdir(directory) if os.path.lexists(f"{directory}/{name}")]
-
-
-def _describe(descriptor: int, spec: ClusterSpec) -> str:
-    """Name a stream socket, or a file that is open for reading. Other descriptors do no harm, and get no name."""
-    with suppress(OSError):
-        mode = os.fstat(descriptor).st_mode
-        if stat.S_ISREG(mode) and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
-            return f"the file {os.path.realpath(platform.open_file(os.getpid(), descriptor) or os.devnull)}"
-        if stat.S_ISSOCK(mode):
-            return _describe_socket(descriptor, spec)
-    return ""
-
-
-def _describe_socket(descriptor: int, spec: ClusterSpec) -> str:
-    # With a default timeout, a new socket object would make the descriptor non-blocking.
-    is_blocking, wrapper = os.get_blocking(descriptor), socket.socket(fileno=descriptor)
-    try:
-        if wrapper.type != socket.SOCK_STREAM:
-            return ""
-        if wrapper.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            return _LISTENER
-        peer = wrapper.getpeername()
-    finally:
-        os.set_blocking(wrapper.detach(), is_blocking)
-    if isinstance(peer, tuple):
-        return f"a connection to {peer[0]}:{peer[1]}"
-    if os.fsdecode(peer).startswith(spec.socket_directory):  # a client of zcluster connects again after a fork
-        return ""
-    return f"a connection to {os.fsdecode(peer)}" if peer else "an event loop or a socket pair"

@@ -39,7 +39,8 @@ class Fork:
     """A copy of this program, from which the processes of its jobs are forked. Create it before any client.
 
     Args:
-        load: returns the job functions by name. Each process calls it once, before the hooks of `on_start`.
+        functions: the job functions by name, which the processes inherit. None: their module is not imported yet,
+            and `load_in_each_process` follows.
         workers: queue -> the number of processes that are reserved for it.
         max_jobs: a process is replaced after this many runs; 0 means never.
         grace_s: the time that a worker which is being stopped gives a running job.
@@ -48,7 +49,7 @@ class Fork:
 
     def __init__(
         self,
-        load: Callable[[], Mapping[str, Function]],
+        functions: Mapping[str, Function] | None,
         workers: Mapping[str, int],
         max_jobs: int = 0,
         grace_s: float = 0,
@@ -59,9 +60,18 @@ class Fork:
         self.workers = workers
         self.max_jobs = max_jobs
         self.grace_s = grace_s
-        execute.load_functions = cache(load)
+        if functions is not None:
+            _use_loader(lambda: functions)
         self.program = UnchangingProgram(max_jobs or None)
-        self._server = ForkServer(self.program)
+        self._server = ForkServer(self.program, inherits=functions is not None)
+
+    def load_in_each_process(self, load: Callable[[], Mapping[str, Function]]) -> None:
+        """Say how the processes get the job functions. Call this before any process starts.
+
+        Args:
+            load: can be pickled, and returns the functions by name. Each process calls it once, before `on_start`.
+        """
+        self.program.preparation = partial(_use_loader, load)
 
     def check_alive(self) -> None:
         """Raises: Error, if the copy has been killed."""
@@ -93,6 +103,10 @@ class Fork:
     def close(self) -> None:
         """End the copy and its processes."""
         self._server.close()
+
+
+def _use_loader(load: Callable[[], Mapping[str, Function]]) -> None:
+    execute.load_functions = cache(load)
 
 
 class Launcher(NamedTuple):

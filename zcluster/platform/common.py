@@ -21,8 +21,8 @@ SPARE_SIGNAL: Final[int] = vars(signal)["SIGRTMIN"] + 7 if hasattr(signal, "SIGR
 """A signal that programs hardly use, and that ends a process without a handler."""
 NO_PROCESS: Final = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
 """What `open_process` says of an id that no process has; the last two, by the kernel's age, where a thread has it."""
-MAY_FORK_AFTER_IMPORTS: Final = sys.platform != "darwin"
-"""Apple's frameworks abort in the fork of a process that has used them, and any module may use them."""
+ZEROMQ_THREAD_PREFIX: Final = 926
+"""Begins the names of a client's ZeroMQ threads, to tell them from a user's. pyzmq takes only a number."""
 HANG_UP_WAIT_S_MAX: Final[float | None] = 0.2 if sys.platform == "darwin" else None
 """The longest poll(2) that asks only for POLLHUP. On macOS, once data have come, only the next call sees a hang-up."""
 C_STDOUT: Final = "__stdoutp" if sys.platform == "darwin" else "stdout"
@@ -61,6 +61,14 @@ class Stat(NamedTuple):
     def age_seconds(self) -> float:
         now = boot_ns() / 1e9 if sys.platform == "linux" else time.time()
         return max(0.0, now - self.start_ticks / TICKS_PER_SECOND)
+
+
+class Thread(NamedTuple):
+    """A thread of this process, as the kernel knows it. `id` is that of `threading.get_native_id`."""
+
+    id: int
+    name: str  # at most 15 bytes
+    is_sleeping: bool
 
 
 class Mapped(NamedTuple):

@@ -20,7 +20,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from zcluster.platform import common
-from zcluster.platform.common import Life, Poller, Stat
+from zcluster.platform.common import Life, Poller, Stat, Thread
 
 if TYPE_CHECKING:
     import psutil
@@ -32,6 +32,7 @@ RECEIVE_FLAGS: Final = 0x40000000  # MSG_CMSG_CLOEXEC
 SEND_FLAGS: Final = 0x4000  # MSG_NOSIGNAL
 CAN_SHUT_DATAGRAMS: Final = True
 CAN_TELL_UNSHARED: Final = True
+CAN_RUN_USER_CODE_IN_FORKS: Final = True
 
 # The same numbers on all processors but Alpha and MIPS. The C library has functions for them only since glibc 2.36.
 _PIDFD_SEND_SIGNAL: Final = 424
@@ -225,8 +226,17 @@ class Descendants:
 
 
 # -- this process -----------------------------------------------------------------------------------------------------
-def thread_count() -> int:
-    return len(os.listdir("/proc/self/task"))
+def list_threads() -> list[Thread]:
+    threads = []
+    for entry in os.listdir("/proc/self/task"):
+        try:
+            with open(f"/proc/self/task/{entry}/stat", "rb") as file:
+                before, _, after = file.read().rpartition(b")")
+        except (FileNotFoundError, ProcessLookupError):  # the thread has ended
+            continue
+        name = before.partition(b"(")[2].decode(errors="replace")
+        threads.append(Thread(int(entry), name, is_sleeping=after.startswith(b" S")))
+    return threads
 
 
 def resident_bytes() -> int:

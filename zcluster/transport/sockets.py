@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import zmq
 from zmq.backend import Socket as RawSocket
 
+from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, LimitReached
@@ -41,6 +42,7 @@ def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
     """
     check_context()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    context.set(zmq.THREAD_NAME_PREFIX, platform.ZEROMQ_THREAD_PREFIX)
     if sockets_max:
         context.set(zmq.MAX_SOCKETS, sockets_max)
     return context

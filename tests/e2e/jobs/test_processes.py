@@ -20,6 +20,7 @@ import zcluster
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import until
+from zcluster import platform
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
@@ -58,6 +59,17 @@ async def meet():
 with zcluster.connect() as client, client.jobs.run():
     results = [job.result() for job in client.jobs.enqueue_many(meet, [(), ()])]
 print(*sorted(results))
+"""
+NATIVE_THREAD = """
+import ctypes, os, zcluster
+
+libc = ctypes.CDLL(None)
+libc.pthread_create(ctypes.byref(ctypes.c_void_p()), None, libc.pause, None)
+importer = os.getpid()
+
+@zcluster.job(queue="native")
+def is_own():
+    return importer == os.getpid()
 """
 
 
@@ -111,7 +123,8 @@ def test_a_job_has_the_import_and_the_hooks_of_the_deployed_program(client: Clie
         seen = client.jobs.enqueue("app:describe").result(WAIT_S)
     finally:
         shutil.copy(SOURCE, "app.py")
-    assert seen["importer"] == runner_pid() != seen["pid"]
+    assert seen["pid"] != runner_pid()
+    assert seen["importer"] == (runner_pid() if platform.CAN_RUN_USER_CODE_IN_FORKS else seen["pid"])
     assert seen["label"] == "app:describe inner"
     for _ in range(2):
         assert client.jobs.enqueue("app:loop_and_label").result(WAIT_S) == [True, "app:loop_and_label inner"]
@@ -228,10 +241,25 @@ def test_processes_share_no_connection_of_the_import(client: Client, tmp_path: P
             "def hidden():\n    @zcluster.job(every=60, name='forgotten')\n    def job(): pass\n    return [job]\n"
             "kept = hidden()\n"
         )
-        schedule, connection = z_json("jobs", "deploy", "connected")["warnings"]
-        assert schedule.startswith("forgotten has a schedule") and f":{server.getsockname()[1]}" in connection
+        schedule, *others = z_json("jobs", "deploy", "connected")["warnings"]
+        assert schedule.startswith("forgotten has a schedule")
+        if platform.CAN_RUN_USER_CODE_IN_FORKS:
+            (connection,) = others
+            assert f":{server.getsockname()[1]}" in connection
         assert client.jobs.enqueue("connected:is_own").result(WAIT_S) is True
     z("jobs", "undeploy", "connected")
+
+
+def test_a_native_thread_makes_each_process_import_the_deployed_code(
+    client: Client, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("native.py").write_text(NATIVE_THREAD)
+    warnings = z_json("jobs", "deploy", "native")["warnings"]
+    assert any("native library" in warning for warning in warnings) == platform.CAN_RUN_USER_CODE_IN_FORKS
+    Path("native.py").write_text("raise SystemExit")
+    assert client.jobs.enqueue("native:is_own").result(WAIT_S) is True
+    z("jobs", "undeploy", "native")
 
 
 def test_a_job_runner_in_a_script_has_hooks_and_overlap(client: Client, tmp_path: Path) -> None:

@@ -57,7 +57,7 @@ def test_sockets_are_made_in_one_place() -> None:
     makers = {name for name, what in found if what == "socket()"}
     plain = {
         "system/ports.py",
-        "admin/job_program.py",
+        "admin/shared_descriptors.py",
         "platform/peers.py",
         "tasks/worker/runner.py",
         "tasks/worker/runner_process.py",
@@ -72,6 +72,7 @@ def test_sockets_are_made_in_one_place() -> None:
         "cli/tied.py",
         "platform/linux.py",
         "platform/portable/exits.py",
+        "tasks/worker/fork_safety.py",
         "tasks/worker/fork_server.py",
         "tasks/worker/zygote.py",
     }  # their children use no inherited ZeroMQ socket

@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zcluster.platform import common
-from zcluster.platform.common import Life
+from zcluster.platform.common import Life, Thread
 from zcluster.platform.portable import processes
 
 if TYPE_CHECKING:
@@ -35,6 +35,8 @@ LOOK_S: Final = 0.02
 THOROUGH_EVERY: Final = 10
 """Most looks only ask whether the id exists. This many apart, one also finds the zombies of other parents."""
 TREE_VARIABLE: Final = "ZCLUSTER_TREE"
+CAN_RUN_USER_CODE_IN_FORKS: Final = False
+"""Whether a user's code may run in a fork without an exec. Apple's libraries abort there if the parent had a thread."""
 
 
 class _Watched(NamedTuple):
@@ -199,9 +201,9 @@ def fork() -> int:
         return os.fork()
 
 
-def thread_count() -> int:
-    """The number of threads in this process, including those of C libraries, but without the watcher."""
-    return processes._ask(os.getpid(), lambda process: process.num_threads(), 1) - _watcher.is_running
+def list_threads() -> list[Thread]:
+    """Return the threads of this process, including those of C libraries. Raises: OSError, where that is unknown."""
+    raise OSError(errno.ENOTSUP, "portable mode does not list them")
 
 
 def signal_at_parent_death(number: int) -> None:

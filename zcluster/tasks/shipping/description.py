@@ -11,6 +11,7 @@ import os
 import pickle
 import sys
 import types
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.script import is_installed
@@ -21,6 +22,8 @@ from zcluster.transport.marks import own_id
 _MAIN_ATTRIBUTES: Final = ("__name__", "__file__", "__doc__", "__package__")
 _PROCESS: Final = "__zcluster_process__"
 """Carries `own_id` among the attributes, because the runners of the previous release reject another field."""
+_PREPARATION: Final = "__zcluster_preparation__"
+"""Carries a pickled function in the same way. Each runner calls it before all else; see `prepare_runner`."""
 
 unchanging_address = ""
 """Set just before the fork of an `unchanging` program, whose runners are to take the process as they find it."""
@@ -90,7 +93,22 @@ def read(blob: bytes) -> ProgramDescription:
     """Return the description in the blob of a program's definition."""
     program: ProgramDescription = pickle.loads(blob)
     program.main_attributes.pop(_PROCESS, None)
+    program.main_attributes.pop(_PREPARATION, None)
     return program
+
+
+def with_preparation(blob: bytes, preparation: Callable[[], None]) -> bytes:
+    """Return the blob of a program's definition with a function for `prepare_runner`."""
+    program: ProgramDescription = pickle.loads(blob)
+    program.main_attributes[_PREPARATION] = pickle.dumps(preparation)
+    return pickle.dumps(program, 5)
+
+
+def prepare_runner(blob: bytes) -> None:
+    """Call the preparation in a program's definition, if it has one."""
+    program: ProgramDescription = pickle.loads(blob)
+    if _PREPARATION in program.main_attributes:
+        pickle.loads(program.main_attributes[_PREPARATION])()
 
 
 def read_process(blob: bytes) -> tuple[int, int, str] | None:

@@ -7,6 +7,7 @@ that, and its background threads must not change what its runners see. Functions
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -22,12 +23,18 @@ from zcluster.tasks.shipping.setup.environment import Environment
 
 
 class UnchangingProgram(Program):
-    """Pass it to a `ForkServer` before any other use. `tasks_max`: a runner exits after this many tasks."""
+    """Pass it to a `ForkServer` before any other use. `tasks_max`: a runner exits after this many tasks.
+
+    Attributes:
+        preparation: is pickled at the first use, and called first in each runner. It brings the runners what they have
+            not inherited, either because it came after the fork or because they are new interpreters.
+    """
 
     is_self_contained = True
 
     def __init__(self, tasks_max: int | None = None) -> None:
         super().__init__(tasks_max=tasks_max)
+        self.preparation: Callable[[], None] | None = None
         self._prepared: dict[tuple[Callable[..., Any], Options], PreparedCall] = {}
 
     def before_fork(self, address: str) -> None:
@@ -35,7 +42,11 @@ class UnchangingProgram(Program):
 
     def _describe_program(self) -> Definition:
         self._environment = Environment()  # as it is at the first use
-        return msgspec.structs.replace(super()._describe_program(), name=FORKED + self._fork_address[1:])
+        definition = super()._describe_program()
+        blob = definition.blob
+        if self.preparation is not None:
+            blob = description.with_preparation(blob, partial(_prepare_runner, self._fork_address, self.preparation))
+        return msgspec.structs.replace(definition, blob=blob, name=FORKED + self._fork_address[1:])
 
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
         prepared = self._prepared.get((function, options))
@@ -55,3 +66,8 @@ class UnchangingProgram(Program):
     ) -> tuple[PreparedCall, bytes, Buffers]:
         data, views = payload.dump_parts((args, kwargs) if kwargs else args)
         return (prepared, data, None) if views is None else (prepared, b"", [data, *map(bytes, views)])
+
+
+def _prepare_runner(fork_address: str, preparation: Callable[[], None]) -> None:
+    description.unchanging_address = fork_address
+    preparation()

@@ -25,6 +25,8 @@ Read in this order:
                        nested            running a subtask for the task that waits for it
     runners' parents   zygote            the node's zygote and the programs' templates
                        fork_server       a fork of the client program, for `mp_context=get_context("fork")`
+                       fork_safety       whether an import has left threads that a fork would lack
+                       runner_start      from a fork to a runner: directly, or by an exec in portable mode
 
 Invariants:
   * Apart from actors, at most one runner of a worker is busy, so one running-task record (`tasks.running`) is enough to

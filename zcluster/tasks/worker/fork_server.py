@@ -45,10 +45,13 @@ def wants_fork(mp_context: object) -> bool:
 class ForkServer:
     """The program's handle of its fork server. Creating it forks the program.
 
+    Args:
+        inherits: the runners need the program's memory. Otherwise they are new interpreters in portable mode.
+
     Raises: LimitReached, if the system refuses the fork.
     """
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: Program, *, inherits: bool = True) -> None:
         self._owner = os.getpid()
         self._closing = threading.Lock()
         address = peers.new_address("fork")
@@ -66,7 +69,7 @@ class ForkServer:
                 opened.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
                 self._pid = platform.fork()
                 if not self._pid:
-                    _serve(listener, owner, self._stop, mask)
+                    _serve(listener, owner, self._stop, mask, inherits)
                 on_error.pop_all()
                 peers.hand_over(listener, self._pid)
         except OSError as error:
@@ -93,14 +96,14 @@ class ForkServer:
                     os.waitpid(pid, 0)
 
 
-def _serve(listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int]) -> NoReturn:
+def _serve(listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int], inherits: bool) -> NoReturn:
     """Run the server in the child, without ever returning into the program's code or running its exit handlers."""
     try:
         os.setsid()  # Ctrl-C is for the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
         signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
-        _Server(listener, owner, stop, mask).run()
+        _Server(listener, owner, stop, mask, inherits).run()
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
@@ -110,8 +113,10 @@ def _serve(listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Ite
 class _Server(zygote.Forker):
     """The loop of the fork server. It exits when the process `owner` has exited, or `stop` is set."""
 
-    def __init__(self, listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int]) -> None:
-        super().__init__()
+    def __init__(
+        self, listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int], inherits: bool
+    ) -> None:
+        super().__init__(inherits=inherits)
         self._listener = listener
         self._owner, self._stop = owner, stop
         self._mask = mask

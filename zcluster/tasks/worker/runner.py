@@ -401,6 +401,7 @@ def main(
     _open_streams()
     from zcluster.tasks.shipping.namespace import Namespace
 
+    description.prepare_runner(program)
     namespace = _namespace = Namespace(program)
     os.environ.update(environment)
     directory = environment["ZCLUSTER_DIRECTORY"]

@@ -11,8 +11,9 @@ The first worker that needs a runner starts the zygote and hands it a listening 
 workers connect to that socket. The zygote exits with the last worker, or after IDLE_S without a template.
 
 A process cannot be forked safely once a module has started threads, unless the module stops them before a fork, as
-numerical libraries do. A template tests this after each import. If the test fails, a new template starts without that
-module, and each runner imports the module itself.
+OpenBLAS does. A template tests this after each import (`fork_safety`). If the test fails, a new template starts without
+that module, and each runner imports the module itself. In portable mode a template imports nothing, because each runner
+is a new interpreter (`runner_start`).
 
 A runner is killed when its worker closes the connection or its parent dies. Before a runner is reaped, the rest of its
 process group is killed. So a template outlives the zygote for as long as it takes to end its runners in that way.
@@ -47,7 +48,7 @@ from zcluster import platform
 from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.platform import peers
 from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
-from zcluster.tasks.worker import runner
+from zcluster.tasks.worker import fork_safety, runner_start
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport.limits import restore_open_files
 from zcluster.transport.reactor import Reactor
@@ -104,12 +105,6 @@ def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] |
 
 
 # -- forking -----------------------------------------------------------------------------------------------------------
-def _die_with_parent(parent: int) -> None:
-    platform.signal_at_parent_death(signal.SIGKILL)
-    if os.getppid() != parent:
-        os._exit(0)
-
-
 def fork_child(run: Callable[[], None]) -> tuple[int, int]:
     """Call `run` in a child that exits afterwards, or when this process dies. Returns: (pid, a pidfd)."""
     parent = os.getpid()
@@ -118,7 +113,7 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
         return pid, platform.open_process(pid)
     code = 1
     try:
-        _die_with_parent(parent)
+        runner_start.die_with_parent(parent)
         run()
         code = 0
     except SystemExit as error:
@@ -267,10 +262,16 @@ EXIT_IDLE: Final = 71
 
 
 class Forker(ABC):
-    """Forks runners, and reports their exits to their workers."""
+    """Forks runners, and reports their exits to their workers.
 
-    def __init__(self) -> None:
+    Args:
+        inherits: the runners need this process's memory, so they are plain forks even in portable mode.
+    """
+
+    def __init__(self, *, inherits: bool = False) -> None:
+        self._uses_exec = not inherits and not platform.CAN_RUN_USER_CODE_IN_FORKS
         self._reactor = Reactor(fork_safe=True)
+        self._pid = os.getpid()
         self._runners: dict[socket.socket, int] = {}  # the runner's connection -> its pid, or 0 once it is reaped
 
     @abstractmethod
@@ -352,15 +353,20 @@ class Forker(ABC):
         os.dup2(descriptors.stderr, 2)
         os.close(descriptors.stdout)
         os.close(descriptors.stderr)
-        runner.main(
-            end,
-            descriptors.cache,
-            descriptors.progress,
-            descriptors.record,
-            program,
-            request.environment,
-            request.socket_directory,
+        start = runner_start.RunnerStart(
+            parent=self._pid,
+            connection=end.detach(),
+            cache=descriptors.cache,
+            progress=descriptors.progress,
+            record=descriptors.record,
+            program=program,
+            environment=request.environment,
+            socket_directory=request.socket_directory,
         )
+        if self._uses_exec:
+            runner_start.run_in_new_interpreter(start)
+        else:
+            runner_start.run_here(start)
 
 
 class Template(Forker):
@@ -397,9 +403,9 @@ class Template(Forker):
         from zcluster.tasks.shipping.namespace import modules_to_preload, use_path
         from zcluster.tasks.shipping.setup.preparation import fatal_imports
 
-        use_path(self._program)
-        if not platform.MAY_FORK_AFTER_IMPORTS:
+        if self._uses_exec:
             return
+        use_path(self._program)
         if self._left_out is None:  # an import has crashed the previous template
             fatal_imports.update(filter(_ends_its_importer, modules_to_preload(self._program)))
             return
@@ -408,7 +414,7 @@ class Template(Forker):
                 continue
             with suppress(BaseException):  # the import fails again in the task that needs it, which reports that
                 importlib.import_module(name)
-            if platform.thread_count() > 1 and not _threads_end_before_a_fork():
+            if fork_safety.missing_threads():
                 self._connection.send(name.encode())
                 os._exit(EXIT_THREADS)
 
@@ -470,15 +476,6 @@ def _read_all(file: int) -> bytes:
     while len(content) < size:
         content += os.pread(file, size - len(content), len(content))
     return content
-
-
-def _threads_end_before_a_fork() -> bool:
-    """Fork once, and return whether the other threads were stopped for the fork."""
-    pid = platform.fork()
-    if not pid:
-        os._exit(0)
-    os.waitpid(pid, 0)
-    return platform.thread_count() == 1
 
 
 # -- the worker's side -------------------------------------------------------------------------------------------------

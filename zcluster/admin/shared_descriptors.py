@@ -1,0 +1,114 @@
+"""Name the descriptors of an import that forks cannot share: they would read each other's answers, for example.
+
+A descriptor that cannot be examined counts as one of these.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import socket
+import stat
+from collections.abc import Collection
+from typing import Final
+
+from zcluster import platform
+
+LISTENER: Final = "a listening socket"
+
+
+def open_descriptors() -> dict[int, os.stat_result]:
+    """Return the status of each descriptor of this process."""
+    found = {}
+    for name in os.listdir(platform.DESCRIPTORS):
+        try:
+            found[int(name)] = os.fstat(int(name))
+        except OSError:  # the listing's own descriptor, or one that another thread has closed
+            continue
+    return found
+
+
+def describe_new(earlier: dict[int, os.stat_result], socket_directory: str) -> list[str]:
+    """Describe the descriptors that have been opened since an earlier moment, and that forks cannot share.
+
+    Args:
+        earlier: the `open_descriptors` of that moment.
+        socket_directory: the cluster's. A client of zcluster connects again after a fork.
+
+    Returns:
+        Phrases such as "a connection to 127.0.0.1:5432", and LISTENER for each listening socket.
+    """
+    current = open_descriptors()
+    descriptions = []
+    for descriptor, status in current.items():
+        if descriptor in earlier and os.path.samestat(earlier[descriptor], status):
+            continue
+        try:
+            descriptions.append(_describe(descriptor, status, current, socket_directory))
+        except OSError as error:
+            if error.errno != errno.EBADF:  # otherwise another thread has closed it
+                descriptions.append(f"a descriptor that cannot be examined ({error.strerror})")
+    return [description for description in descriptions if description]
+
+
+def _describe(descriptor: int, status: os.stat_result, others: Collection[int], socket_directory: str) -> str:
+    """Return an empty text for a descriptor that does no harm. Raises: OSError."""
+    if stat.S_ISSOCK(status.st_mode):
+        return _describe_socket(descriptor, socket_directory)
+    if not (stat.S_ISREG(status.st_mode) or stat.S_ISFIFO(status.st_mode)) or _is_write_only(descriptor):
+        return ""
+    if stat.S_ISREG(status.st_mode):
+        return f"the file {os.path.realpath(platform.open_file(os.getpid(), descriptor) or os.devnull)}"
+    if _has_own_writer(status, others):  # a `multiprocessing.Queue` is meant to be shared, for example
+        return ""
+    return "a pipe from another process"
+
+
+def _is_write_only(descriptor: int) -> bool:
+    return fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
+
+
+def _has_own_writer(pipe: os.stat_result, descriptors: Collection[int]) -> bool:
+    for descriptor in descriptors:
+        try:
+            if os.path.samestat(os.fstat(descriptor), pipe) and _is_write_only(descriptor):
+                return True
+        except OSError:  # another thread has closed it
+            continue
+    return False
+
+
+def _describe_socket(descriptor: int, socket_directory: str) -> str:
+    # With a default timeout, a new socket object would make the descriptor non-blocking.
+    is_blocking = os.get_blocking(descriptor)
+    wrapper = socket.socket(fileno=descriptor)
+    try:
+        if wrapper.type != socket.SOCK_STREAM:
+            return ""
+        try:
+            peer = wrapper.getpeername()
+        except OSError as error:
+            if error.errno == errno.ENOTCONN and _is_listening(wrapper):
+                return LISTENER
+            return "a socket that is not connected"
+    finally:
+        os.set_blocking(wrapper.detach(), is_blocking)
+    if isinstance(peer, tuple):
+        return f"a connection to {peer[0]}:{peer[1]}"
+    if not peer:
+        return "an event loop or a socket pair"
+    if os.fsdecode(peer).startswith(socket_directory):
+        return ""
+    return f"a connection to {os.fsdecode(peer)}"
+
+
+def _is_listening(unconnected: socket.socket) -> bool:
+    """macOS refuses SO_ACCEPTCONN. There a socket without a peer counts as listening if it has a port or a path."""
+    try:
+        return bool(unconnected.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+    except OSError:
+        address = unconnected.getsockname()
+    if isinstance(address, tuple):
+        return bool(address[1])
+    return bool(address)

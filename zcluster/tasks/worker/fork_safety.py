@@ -1,0 +1,109 @@
+"""Find out whether an import has left something that forks of this process would lack.
+
+A fork has only the thread that called it. If a library has started others, as OpenMP does at its first parallel loop,
+the fork waits for them forever. `threading` does not know the threads of C libraries, so the kernel is asked. A thread
+does no harm only in these cases:
+
+  * Its library stops it before each fork, as OpenBLAS does. A trial fork shows that.
+  * It belongs to a library that is known to do without it in a fork; see FORK_AWARE_THREADS.
+
+If the kernel cannot be asked, or the trial fails, forks count as unsafe.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from zcluster import platform
+
+FORK_AWARE_THREADS: Final = (
+    "zcluster",
+    "owner-watch",
+    f"{platform.ZEROMQ_THREAD_PREFIX}/ZMQbg",  # a client of zcluster makes a new context in a fork
+    "sentry",
+    "Otel",
+    "jemalloc_bg_thd",  # the allocator of Arrow and Polars, whose fork handler turns these threads off in the child
+)
+"""The beginnings of the names of threads that a fork does not need, or starts again by itself."""
+SETTLE_S: Final = 1.0
+"""The longest wait for a running thread. It may be about to exit, or to give itself its name."""
+_POLL_S: Final = 0.002
+
+
+def thread_ids() -> set[int]:
+    """Return the kernel's ids of this process's threads, as far as they can be listed."""
+    try:
+        return {thread.id for thread in platform.list_threads()}
+    except OSError:
+        return set()
+
+
+def missing_threads(earlier: Collection[int] = ()) -> list[str]:
+    """Describe the threads that a fork would lack and may need. This may fork, to run the libraries' fork handlers.
+
+    Args:
+        earlier: the `thread_ids` from before the import. These threads are left out.
+
+    Returns:
+        Phrases such as "the thread uploader". The list is empty only if a fork is safe.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        return ["gevent's patches"]
+    python_threads = _python_threads(earlier)
+    if python_threads:
+        return python_threads
+    try:
+        if not _native_threads(earlier):
+            return []
+        _run_fork_handlers()
+        remaining = _settled_native_threads(earlier)
+    except OSError as error:
+        return [f"threads that cannot be checked ({error.strerror})"]
+    if remaining:
+        return ["the threads of a native library, such as OpenMP, PyTorch, ONNX Runtime or gRPC"]
+    return []
+
+
+def _python_threads(earlier: Collection[int]) -> list[str]:
+    found = []
+    for thread in threading.enumerate():
+        if thread is threading.current_thread() or thread.native_id in earlier:
+            continue
+        if not thread.name.startswith(FORK_AWARE_THREADS):
+            found.append(f"the thread {thread.name}")
+    return found
+
+
+def _native_threads(earlier: Collection[int]) -> list[platform.Thread]:
+    """Return the threads that are neither known to `threading` nor fork-aware. Raises: OSError."""
+    listed = platform.list_threads()
+    known = {threading.get_native_id(), *earlier, *(thread.native_id for thread in threading.enumerate())}
+    return [thread for thread in listed if thread.id not in known and not thread.name.startswith(FORK_AWARE_THREADS)]
+
+
+def _settled_native_threads(earlier: Collection[int]) -> list[platform.Thread]:
+    """Like `_native_threads`, but wait until one of them sleeps: a thread is still listed just after its join."""
+    give_up_at = time.monotonic() + SETTLE_S
+    while True:
+        threads = _native_threads(earlier)
+        if not threads or any(thread.is_sleeping for thread in threads) or time.monotonic() >= give_up_at:
+            return threads
+        time.sleep(_POLL_S)
+
+
+def _run_fork_handlers() -> None:
+    """Fork a child that does nothing. Raises: OSError."""
+    pid = platform.fork()
+    if not pid:
+        os._exit(0)
+    with suppress(ProcessLookupError, ChildProcessError):  # the program reaps all of its children itself
+        os.kill(pid, signal.SIGKILL)  # a fork handler may hang in the child
+        os.waitpid(pid, 0)

@@ -1,0 +1,80 @@
+"""The last step from a fork to a runner: go on in the fork, or replace it by a new interpreter.
+
+On macOS the Objective-C runtime aborts in the fork of any process that has ever had a second thread, as soon as a class
+is first used there; `urllib` does that when it looks for proxies. Every parent of runners has such a thread in portable
+mode, the watcher. So there a runner begins with an exec, which keeps its pid, its parent and its descriptors.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import sys
+from typing import Final
+
+import msgspec
+
+from zcluster import platform
+from zcluster.platform import peers
+from zcluster.tasks.worker import runner
+
+_IMPORT_PATH: Final = [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)]
+"""The path on which this process has found zcluster, before a user's directories were put in front of it."""
+_SCRIPT: Final = f"import gc, sys; gc.disable(); sys.path[:] = sys.argv[2:]; import {__name__} as start; start.main()"
+
+
+class RunnerStart(msgspec.Struct, frozen=True):
+    """The arguments of `runner.main`, with the descriptor of its connection, and the pid of the runner's parent."""
+
+    parent: int
+    connection: int
+    cache: int
+    progress: int
+    record: int
+    program: bytes
+    environment: dict[str, str]
+    socket_directory: str
+
+
+def die_with_parent(parent: int) -> None:
+    """Have this process killed when its parent dies, and exit if that has happened already."""
+    platform.signal_at_parent_death(signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(0)
+
+
+def run_here(start: RunnerStart) -> None:
+    """Run this process as a runner. Never returns."""
+    connection = peers.message_socket(start.connection)
+    runner.main(
+        connection, start.cache, start.progress, start.record, start.program, start.environment, start.socket_directory
+    )
+
+
+def run_in_new_interpreter(start: RunnerStart) -> None:
+    """Replace this process by a new Python that runs as a runner. Never returns."""
+    try:
+        file = platform.memory_file("zcluster-start")
+        with open(file, "wb", closefd=False) as writer:
+            writer.write(msgspec.msgpack.encode(start))
+        for descriptor in (file, start.connection, start.cache, start.progress, start.record):
+            os.set_inheritable(descriptor, True)
+        os.execv(sys.executable, [sys.executable, "-P", "-c", _SCRIPT, str(file), *_IMPORT_PATH])
+    except OSError as error:
+        os.write(2, f"zcluster: {sys.executable} cannot be started for a task: {error}\n".encode())
+        os._exit(1)
+
+
+def main() -> None:
+    """Go on after `run_in_new_interpreter`."""
+    with open(int(sys.argv[1]), "rb") as file:
+        file.seek(0)
+        start = msgspec.msgpack.decode(file.read(), type=RunnerStart)
+    del sys.argv[1:]
+    for descriptor in (start.connection, start.cache, start.progress, start.record):
+        os.set_inheritable(descriptor, False)
+    die_with_parent(start.parent)
+    gc.freeze()
+    gc.enable()
+    run_here(start)
