@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Final
 
 import msgspec
@@ -209,9 +210,31 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
+def _limit_exit(exit_code: int) -> None:
+    """Exit with this code after EXIT_S, even if the module's threads or exit handlers are still running.
+
+    Python removes the signal handler before it destroys the modules. If that last step takes too long, the alarm itself
+    ends the process; see `supervisor.restart.is_requested_exit`.
+    """
+
+    def exit_now(number: int, frame: FrameType | None) -> None:
+        try:
+            others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+            names = [f"the thread {thread.name}" for thread in others if not thread.daemon]
+            awaited = escape_lines(", ".join(names)) or "the exit handlers"
+            LOGGER.info("the job runner has stopped, and no longer waits for %s of its module", awaited)
+            sys.stdout.flush()
+        finally:
+            os._exit(exit_code)
+
+    signal.signal(signal.SIGALRM, exit_now)
+    signal.alarm(EXIT_S)
+
+
 if __name__ == "__main__":
+    status = 1
     try:
-        sys.exit(main(sys.argv[1:]))
-    finally:  # a thread that the module has started must not keep a finished job runner alive
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(EXIT_S)
+        status = main(sys.argv[1:])
+    finally:
+        _limit_exit(status)
+    sys.exit(status)

@@ -34,6 +34,7 @@ from zcluster.supervisor.restart import (
     delay_ms,
     gives_up,
     is_disk_full,
+    is_requested_exit,
     known_exit,
     memory_failure,
     unwritten_reason,
@@ -383,12 +384,16 @@ class Fleet:
         assert child.process is not None
         evidence = self.memory.remove(child.process.pid, now)
         code = child.process.reap()
+        is_retiring = child.kind == JOBS and child.deployment not in self.deployments
+        was_asked_to_stop = child.kill_at is not None or is_retiring
         child.process = None
         child.kill_at = None
         if not self.displaced:
             run_files.remove_run_file(self.spec.path, child.name)
         child.exit_code = code
         child.exit_text = known_exit(child.kind, code) or system.describe_exit(code)
+        if was_asked_to_stop and is_requested_exit(child.kind, code):
+            child.exit_text = "stopped on request"
         child.exit_ms = time.time_ns() // MS
         if child.kind == JOBS:
             self._collect_job_runner(child)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from zcluster.base.backoff import backoff
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Failure
+from zcluster.system.deployments import JOBS, RETIRE
 
 EXIT_MEMORY: Final = 71
 EXIT_CANNOT_WRITE: Final = 73
@@ -140,6 +141,20 @@ def known_exit(kind: str, code: int | None) -> str | None:
     if kind == "worker" and code == EXIT_CANNOT_WRITE:
         return f"it cannot write to the run directory (exit {code}); is the disk full?"
     return None
+
+
+def is_requested_exit(kind: str, code: int | None) -> bool:
+    """Return whether a process that was asked to stop or retire has obeyed, although a signal has ended it.
+
+    A process has no signal handlers yet during its imports, and none any more while Python shuts down. A job runner
+    also limits its shutdown with an alarm.
+
+    >>> is_requested_exit("jobs", -signal.SIGALRM), is_requested_exit("worker", -signal.SIGSEGV)
+    (True, False)
+    """
+    if kind == JOBS:
+        return code in (-signal.SIGTERM, -RETIRE, -signal.SIGALRM)
+    return code == -signal.SIGTERM
 
 
 def unwritten_reason(code: int | None) -> str:
