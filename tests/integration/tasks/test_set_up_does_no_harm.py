@@ -47,7 +47,23 @@ LIBRARIES = {
         def set_name(name): table[name] = request()
         class Context: digits = 15
         context = Context()
+        class Base:
+            tags = {"base": 0}
+            @classmethod
+            def add_tag(cls, name, value):
+                if "tags" not in vars(cls): cls.tags = dict(cls.tags)
+                cls.tags[name] = value
+        class Loader(Base): pass
+        def add_tag(name, value, loader=Loader): loader.add_tag(name, value)
+        def set_digits(digits): Context.digits = digits
+        class Backend:
+            def __init__(self): self.options = {}
+            def set_option(self, name, value): self.options[name] = value
+        backend = Backend()
+        set_backend_option = backend.set_option
     """,
+    "needs_dialect": "import csv\nDELIMITER = csv.get_dialect('a').delimiter",
+    "adds_type": "import mimetypes\nmimetypes.add_type('text/x-theirs', '.mine')",
     "journal": """
         import threading
         class Core:
@@ -157,6 +173,59 @@ RIGHT = {
     "a computed item": "from plain import table\ntable['a'] = count()\ntable['a'] += 1\ndef look(): return table",
     "a star import": "from plain import *\ncontext.digits = 40\nset_level(5)\ndef look(): return context.digits",
     "a result of a library's object": "from journal import logger\nsize = logger.measure()\ndef use(): logger.info('')",
+    "a registry of a class": """
+        import plain
+        plain.add_tag(complex, count())
+        def look(): return plain.Loader.tags, plain.Base.tags
+    """,
+    "an attribute of a class": "import plain\nplain.set_digits(count())\ndef look(): return plain.Context.digits",
+    "a method that a module offers": """
+        import plain
+        plain.set_backend_option("a", count())
+        def look(): return plain.backend.options
+    """,
+    "SQLite's adapters and converters": """
+        import json, sqlite3
+        encoder = json.JSONEncoder(sort_keys=True)
+        sqlite3.register_adapter(dict, encoder.encode)
+        if count():
+            sqlite3.register_adapter(bool, lambda value: "yes")
+            sqlite3.register_converter("loud", bytes.upper)
+        def look():
+            database = sqlite3.connect(":memory:", detect_types=sqlite3.PARSE_COLNAMES)
+            return database.execute('select ?, ? as "a [loud]"', ({"b": 1, "a": 2}, True)).fetchone()
+    """,
+    "CSV dialects": """
+        csv.register_dialect("a", delimiter=";" * count(), quoting=csv.QUOTE_ALL)
+        csv.unregister_dialect("unix")
+        def look(): return sorted(csv.list_dialects()), csv.get_dialect("a").delimiter, csv.get_dialect("a").quoting
+    """,
+    "a dialect that an import needs": """
+        csv.register_dialect("a", delimiter=";" * count())
+        import needs_dialect
+        def look(): return needs_dialect.DELIMITER
+    """,
+    "MIME types that overrule an import": """
+        import mimetypes, adds_type
+        mimetypes.add_type("text/x-mine" * count(), ".mine")
+        def look(): return mimetypes.guess_type("a.mine"), mimetypes.guess_extension("text/x-mine")
+    """,
+    "codecs": """
+        import codecs, gc
+        gc.freeze()
+        if count():
+            codecs.register_error("star", lambda error: ("*", error.end))
+            codecs.register(lambda name: codecs.lookup("ascii") if name == "mine" else None)
+        def look(): return "a\\xe9".encode("mine", "star")
+    """,
+    "a signal handler and a translation": """
+        import gettext, signal
+        def ring(*_): pass
+        if count():
+            signal.signal(signal.SIGALRM, ring)
+            gettext.install("shop")
+        def look(): return signal.getsignal(signal.SIGALRM) is ring, _("word")
+    """,
     "a record in a log": "from journal import logger\nlogger.info('start')\ndef look(): return logger.info('')",
 }
 MISSED = {
@@ -196,7 +265,8 @@ MISSED = {
     "a loop over input": "sys.stdin = open('own.py')\nfor line in sys.stdin:\n  set_option('a', 1)\n  break",
     "a decorator": "@hidden.on_start\ndef hook(): pass",
     "a patch that is stopped": "from unittest.mock import patch\npatch('os.sep', '').start()\npatch.stopall()",
-    "the standard library": "csv.register_dialect('a', delimiter=';' * count())",
+    "a bound method": "import json\nencoder = json.JSONEncoder()\nset_option('a', encoder.encode)",
+    "the standard library": "import threading\nthreading.stack_size(count() << 22)",
 }
 
 
@@ -257,6 +327,28 @@ def test_an_imported_object_keeps_what_the_initializer_did_to_it(tmp_path: Path,
         assert run(lambda: dict(settings)) == {"database": "live", "early": 1}
         settings["late"] = 2
         assert run(lambda: dict(settings)) == {"database": "live", "early": 1, "late": 2}
+        """,
+    )
+
+
+def test_registries_follow_the_program_and_keep_the_entries_of_the_initializer(tmp_path: Path) -> None:
+    script(
+        tmp_path,
+        """
+        import csv, mimetypes
+        from zcluster.tasks.shipping.program import Program
+        def prepare():
+            csv.register_dialect("runner's")
+            mimetypes.add_type("text/x-runner", ".js")
+        def change(function, *args):
+            function(*args)
+            runner.program.definition()  # as a new executor does
+            return run(lambda: ({*csv.list_dialects()} - {"excel", "excel-tab", "unix"}, mimetypes.guess_type("a.js")))
+        runner.program = Program(initializer=prepare)
+        if __name__ == "__main__":
+            assert change(csv.register_dialect, "a") == ({"a", "runner's"}, ("text/x-runner", None))
+            assert change(mimetypes.add_type, "text/x-b", ".b") == ({"a", "runner's"}, ("text/x-runner", None))
+            assert change(csv.unregister_dialect, "a") == ({"runner's"}, ("text/x-runner", None))
         """,
     )
 

@@ -11,6 +11,7 @@ neither, so the program describes it. Most modules here have a half for the clie
         scope, writes      which values the arguments had then
         effects            what a library's function may change
       settings             settings of the interpreter and of well-known libraries
+        registries         the standard library's adapters, dialects, MIME types and handlers
     environment            path, working directory, environment variables, arguments, warning filters
       logs, log_channel    the configuration of `logging`; records on their way back to the program's handlers
 """

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
+import itertools
 import opcode
 import re
 import types
+from collections.abc import Set
 from typing import Any, Final
 
 from zcluster.tasks.shipping.globals.variables import LIGHT_ITEMS_MAX, is_light
@@ -17,7 +20,7 @@ from zcluster.tasks.shipping.setup.scope import ModuleAttribute
 from zcluster.tasks.shipping.setup.writes import MUTATORS
 
 DEPTH_MAX: Final = 2
-_STATELESS: Final = {"builtins", "collections", "copy", "functools", "itertools", "math", "operator", "typing"}
+_STATELESS: Final = {"builtins", "collections", "copy", "functools", "itertools", "math", "operator", "re", "typing"}
 _STORES: Final = frozenset(
     opcode.opmap[f"{action}_{place}"] for action in ("STORE", "DELETE") for place in ("SUBSCR", "ATTR", "GLOBAL")
 )
@@ -48,7 +51,13 @@ class Effects:
         self._package = target.module.partition(".")[0]
         self._home: object = target.module
         try:
-            self._add_call(*((target.value, target.owner) if is_call else (dict.update, target)))
+            if not is_call:
+                self._add_call(dict.update, target)
+            elif isinstance(target.owner.value, types.ModuleType) and type(target.value) is types.MethodType:
+                # The module offers a method of its global object as a function.
+                self._add_call(target.value, ModuleAttribute(target.module, (*target.path, "__self__")))
+            else:
+                self._add_call(target.value, target.owner)
         except Exception:  # a proxy among the library's globals, for example
             self.opaque = True
 
@@ -105,18 +114,53 @@ class Effects:
             if depth < DEPTH_MAX and not _PROGRESS_FLAG.search(name):
                 self.places[f"{module}.{name}"] = ModuleAttribute(module, (name,))
         read = [ModuleAttribute(module, (name,)) for name in code.reads if name not in code.stores]
-        for holder in [one for one in read if isinstance(one.value, types.ModuleType | type)]:
-            package = str(getattr(holder.value, "__module__", holder.value.__name__)).partition(".")[0]
-            self.delegates |= package not in (self._package, *_STATELESS)
-            for name in code.names & vars(holder.value).keys() if package == self._package else ():
-                read.append(ModuleAttribute(module, (*holder.path, name)))
+        read += _default_classes(function, module)
+        read += self._attributes_of(read, code.names)
+        if depth < DEPTH_MAX:
+            self._add_stored_attributes(function, module)
         cells = [(None, value) for cell in function.__closure__ or () for value in cell_content(cell)]
         for place, value in [*cells, *((one, one.value) for one in read)]:
             if callable(value) and not isinstance(value, type):
                 if depth < DEPTH_MAX:
                     self._add_function(value, depth + 1)
+                    if place and isinstance(getattr(value, "__self__", None), type) and _writes(_unwrapped(value)):
+                        self._add_class_registries(place.owner, _unwrapped(value))
             elif not is_frozen(value):
                 self._add_object(value, place if depth < DEPTH_MAX and _writes(function) else None)
+
+    def _attributes_of(self, read: list[ModuleAttribute], names: Set[str]) -> list[ModuleAttribute]:
+        """Return the attributes with these names of the library's modules and classes, and of the classes in those."""
+        found = []
+        for holder in read:
+            value = holder.value
+            if not isinstance(value, types.ModuleType | type):
+                continue
+            package = _package_of(value)
+            self.delegates |= package not in (self._package, *_STATELESS)
+            if package == self._package:
+                present = names & {name for one in getattr(value, "__mro__", [value]) for name in vars(one)}
+                inner = [ModuleAttribute(holder.module, (*holder.path, name)) for name in sorted(present)]
+                found += inner
+                if isinstance(value, types.ModuleType):
+                    found += self._attributes_of([one for one in inner if isinstance(one.value, type)], names)
+        return found
+
+    def _add_stored_attributes(self, function: types.FunctionType, module: str) -> None:
+        """Add each `Holder.name` that the function assigns, if the holder is a module or a class of the library."""
+        for load, store in itertools.pairwise(dis.get_instructions(function)):
+            if (load.opname, store.opname) != ("LOAD_GLOBAL", "STORE_ATTR") or _PROGRESS_FLAG.fullmatch(store.argval):
+                continue
+            place = ModuleAttribute(module, (load.argval, store.argval))
+            holder = place.owner.value
+            if isinstance(holder, types.ModuleType | type) and _package_of(holder) == self._package:
+                self.state.add(place.dotted)
+                self.places[place.dotted] = place
+
+    def _add_class_registries(self, cls: ModuleAttribute, method: Any) -> None:
+        """Add the registries that a class method names, as `Loader.add_constructor` does `yaml_constructors`."""
+        for name in getattr(getattr(method, "__code__", None), "co_names", ()):
+            if type(vars(cls.value).get(name)) in CONTAINERS:
+                self._add_object(vars(cls.value)[name], ModuleAttribute(cls.module, (*cls.path, name)))
 
     def _add_object(self, value: Any, place: ModuleAttribute | None) -> None:
         """Add a registry or a plain object, or the registries in a class."""
@@ -131,6 +175,18 @@ class Effects:
                 self.places[id(value)] = place
         elif place and is_plain_instance(value):
             self.places[id(value)] = ModuleAttribute(place.module, (*place.path, "__dict__"))
+
+
+def _package_of(holder: types.ModuleType | type) -> str:
+    return str(getattr(holder, "__module__", holder.__name__)).partition(".")[0]
+
+
+def _default_classes(function: types.FunctionType, module: str) -> list[ModuleAttribute]:
+    """Return the classes of its module that are defaults of a function's parameters."""
+    classes = [value for value in function.__defaults__ or () if isinstance(value, type)]
+    return [
+        ModuleAttribute(module, (one.__name__,)) for one in classes if function.__globals__.get(one.__name__) is one
+    ]
 
 
 def _unwrapped(function: Any) -> Any:

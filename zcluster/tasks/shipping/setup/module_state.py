@@ -385,7 +385,8 @@ class StateApplier:
             if not (whole or slot.assigned):
                 continue
             try:
-                value = merging.refill(ours, value) if slot.action is Action.REFILL else value
+                if slot.action is Action.REFILL and not _is_inherited(module, path):
+                    value = merging.refill(ours, value)
                 if value is not ours:
                     _assign(name, path, value)
                 if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
@@ -413,6 +414,12 @@ class StateApplier:
         if theirs is not ours and (reason := _missing_part(theirs)):
             raise ValueError(reason)
         return theirs
+
+
+def _is_inherited(module: Any, path: SlotPath) -> bool:
+    """Return whether a class has this attribute only from a base, which must not get the content of its subclass."""
+    owner = value_at(module, path[:-1])
+    return isinstance(owner, type) and path[-1] not in vars(owner)
 
 
 def _assign(name: str, path: SlotPath, value: Any) -> None:

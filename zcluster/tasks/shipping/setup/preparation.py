@@ -208,7 +208,9 @@ class SetupDescriber:
         self._modules = modules
 
     def _read_settings(self, plan: Plan | None) -> None:
-        requested = set()
+        requested = set(_received_settings if plan is None else plan.copied)
+        if "register_error" in script.current().mentioned:
+            requested.add("codec error handler")
         if not _THREAD_LIMITERS.isdisjoint([*script.current().mentioned, *vars(sys.modules["__main__"]).copy()]):
             requested.add("thread limits")
         # The first reading stays, so that later draws in the program reseed no runner.
@@ -238,6 +240,7 @@ fatal_imports: Final[set[str]] = set()
 """Modules whose import has killed the template. Only the tasks that use such a module import it."""
 _received_steps: Final[list[Step]] = []
 _received_states: Final[dict[str, ModuleState]] = {}
+_received_settings: Final[set[str]] = set()
 
 
 class SetupApplier:
@@ -288,6 +291,7 @@ class SetupApplier:
         """Apply what `read` has loaded. Raises: RuntimeWarning, if the program turns warnings into errors."""
         self._own = self._gather("sources")
         _received_states.update({**self._inherited.states, **self._gather("states")})
+        _received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
         _received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
         self._busy = True
         try:
@@ -323,8 +327,10 @@ class SetupApplier:
 
     def _write_settings(self, early: bool) -> None:
         for name, data in self._gather("settings").items():
-            if settings.SETTINGS[name].early == early and self._settings.get(name) != data:
-                self._settings[name] = data
+            phases = settings.phases(name)
+            if early in phases and self._settings.get(name) != data:
+                if early == phases[-1]:
+                    self._settings[name] = data
                 try:
                     settings.write(name, rebuild.load(data))
                 except Exception as error:

@@ -6,13 +6,14 @@
     shutil.rmtree("output")                     not repeated, like every other statement
 
 A library may keep such state anywhere, even in C, so it cannot always be copied. Each library call that `top_level`
-finds has one of four fates:
+finds has one of five fates:
 
     repeated    its name says that it configures, it certainly ran, `scope` knows the values that its arguments had,
                 and every call that may undo it is repeated too
+    copied      it is known to change one of the `settings`, which is then read from the program
     traced      its bytecode shows which data of the library it changes (`effects`); `module_state` sends that data
     ignored     it acts at once, concerns only the program's process or data, or `settings` or `environment` covers it
-    reported    none of these: the user gets a warning
+    reported    none of these: the user gets a warning, and runners get the data that the call is seen to change
 
 A runner gets the library's function and copies of the arguments, never a statement of the script. Close a gap with a
 warning, not with another name in the patterns below.
@@ -21,6 +22,7 @@ warning, not with another name in the patterns below.
 from __future__ import annotations
 
 import ast
+import builtins
 import contextvars
 import functools
 import re
@@ -37,9 +39,10 @@ from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, is_
 from zcluster.tasks.shipping.setup.effects import Effects
 from zcluster.tasks.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
 from zcluster.tasks.shipping.setup.own_modules import OwnModule
+from zcluster.tasks.shipping.setup.registries import TASK_SIGNALS
 from zcluster.tasks.shipping.setup.replay import Step
 from zcluster.tasks.shipping.setup.scope import ModuleAttribute
-from zcluster.tasks.shipping.setup.settings import COVERED
+from zcluster.tasks.shipping.setup.settings import CHANGED_BY, COVERED
 from zcluster.tasks.shipping.setup.top_level import TopLevel, Use
 
 _CONFIGURES: Final = re.compile(
@@ -65,7 +68,7 @@ _ACTS: Final = re.compile(
     r"|debug|info|warn(ing)?|error|echo|run|main|sleep|close|get|put|post|patch|delete|remove|mkdir|makedirs)"
 )
 """These two match calls that need no warning, because `settings` covers their library or they act at once."""
-_TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE|HUP|QUIT|USR1|USR2)")
+_TASK_SIGNALS: Final = re.compile("|".join(TASK_SIGNALS))
 _NOT_COPIED: Final = re.compile(
     r"(zcluster|logging\.root|multiprocessing|concurrent|os\.environ|sys\.(path|argv|modules|std\w+|\w+hook))(\.|$)"
 )
@@ -94,6 +97,7 @@ class Plan:
         assigned: the attributes of modules that the script assigns, or that a traced call changes.
         setup: the modules that the top of the script changes.
         seeds_numpy: the script seeds `numpy.random`.
+        copied: the settings that replace the calls which cannot be repeated.
         reported: the calls that need a warning, each with the reason.
     """
 
@@ -102,6 +106,7 @@ class Plan:
         self.calls: dict[Step, Call] = {}
         self.assigned: dict[str, set[SlotPath]] = {}
         self.seeds_numpy = False
+        self.copied: set[str] = set()
         self.reported: dict[Step, str] = {}
         self._own, self._script = own, script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
@@ -155,7 +160,9 @@ class Plan:
         may_add = use.target.path[-1] in _CHANGES_CONTAINER  # as in `number = logger.add(sink)`
         if configures or (configures is not None and (not use.kept or may_add)):
             text = ast.unparse(use.links[-1] if isinstance(use.links[-1], ast.Call) else use.statement)
-            step = Step(use.statement.lineno, text, len(self.calls), tolerant=use.tolerant)
+            # The entries of a registry may arrive first, and then `unregister_dialect` finds nothing to remove.
+            tolerant = use.tolerant or use.target.dotted == "csv.unregister_dialect"
+            step = Step(use.statement.lineno, text, len(self.calls), tolerant=tolerant)
             operations = _operations(use) if configures and not use.kept else []
             is_call = isinstance(use.links[0], ast.Call)
             effects = self._effects_of(use.target, is_call, is_call and len(use.links) > 1)
@@ -207,6 +214,9 @@ class Plan:
         if call.operations and rival is None and not is_covered:
             return
         self.steps.remove(call.step)
+        if use.target.dotted in CHANGED_BY:
+            self.copied.add(CHANGED_BY[use.target.dotted])
+            return
         if is_covered or _changes_only_its_argument(call):
             return
         if not call.configures or use.kept:
@@ -217,7 +227,8 @@ class Plan:
             places = list(effects.places.values())
             self.setup.update(place.module for place in places)  # so a runner warns of what cannot be pickled
         else:
-            places = []
+            functions = [place for place in effects.places.values() if callable(place.value)]
+            places = [*effects.plain_places(), *functions]  # often they are the whole effect, but that is not certain
             reason = "its arguments are computed or mutable" if use.certain else "it may not have run"
             self.reported[call.step] = f"`{rival.step.text}` may undo it" if rival else reason
         for place in places:
@@ -297,7 +308,8 @@ def _assignment(use: Use, way: list[Callable[[Any], Any]], kind: str, key: Any) 
 def _changes_only_its_argument(call: Call) -> bool:
     """Return whether a call like `networkx.freeze(graph)` gets data of the program, and has nowhere to keep it."""
     path = script.path_of(next(iter(getattr(call.use.links[0], "args", ())), ast.Pass()))
-    is_data = bool(path) and not is_frozen(call.use.scope.namespace.get(path[0], []))  # or a local variable
+    names = vars(builtins) | call.use.scope.namespace
+    is_data = bool(path) and not is_frozen(names.get(path[0], []))  # or a local variable
     return is_data and not (call.effects.state or call.effects.opaque or call.effects.delegates)
 
 

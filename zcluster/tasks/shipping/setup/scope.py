@@ -227,7 +227,14 @@ class Scope(ast.NodeTransformer):
 
     def _attribute(self, owner: Any, name: str) -> Any:
         is_plain = is_frozen(owner) or isinstance(owner, tuple) or type(owner) is dict
-        value = getattr(owner, name) if is_plain else {**vars(type(owner)), **vars(owner)}[name]
+        if is_plain:
+            value = getattr(owner, name)
+        elif name in vars(owner):
+            value = vars(owner)[name]
+        else:
+            value = vars(type(owner))[name]
+            if hasattr(type(value), "__get__"):  # a method or a property, whose value depends on the object
+                raise LookupError(name)
         is_variable = isinstance(owner, type | types.ModuleType) and not isinstance(value, types.ModuleType)
         if is_variable and self.writes.changed.get(name, NEVER) >= self.position:
             raise LookupError(name)

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster import platform
 from zcluster.tasks.shipping.pickling.placeholders import warn
+from zcluster.tasks.shipping.setup import registries
 
 
 class Setting(NamedTuple):
@@ -27,6 +28,23 @@ class Setting(NamedTuple):
     read: Callable[[Any], Any]
     write: Callable[[Any, Any], object]
     early: bool = True
+
+
+class Registry(NamedTuple):
+    """A table whose entries are sent one by one, as settings named "REGISTRY for KEY".
+
+    Attributes:
+        module: the module that the functions get as their first argument.
+        read: returns the entries.
+        write: takes a key and its value.
+        early: the entries are plain data, so they are written both before the script's imports, which may need them,
+            and afterwards, because an import may overwrite them.
+    """
+
+    module: str
+    read: Callable[[Any], registries.Entries]
+    write: Callable[[Any, Any, Any], None]
+    early: bool = False
 
 
 def _read_umask(_: Any) -> int:
@@ -112,6 +130,10 @@ def _read_plot_settings(matplotlib: Any) -> dict[str, Any]:
     return {name: value for name, value in dict.items(matplotlib.rcParams) if type(value) is not object}
 
 
+def _torch_setting(reader: str, writer: str) -> Setting:
+    return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
+
+
 SETTINGS: Final = {
     "recursion limit": Setting("sys", lambda m: m.getrecursionlimit(), lambda m, v: m.setrecursionlimit(v)),
     "integer digits": Setting("sys", lambda m: m.get_int_max_str_digits(), lambda m, v: m.set_int_max_str_digits(v)),
@@ -131,9 +153,50 @@ SETTINGS: Final = {
     "Matplotlib settings": Setting("matplotlib", _read_plot_settings, lambda m, v: dict.update(m.rcParams, v), False),
     "thread limits": Setting("threadpoolctl", _read_thread_limits, _write_thread_limits, early=False),
     "NumPy seed": Setting("numpy.random", lambda m: m.get_state(), lambda m, v: m.set_state(v), early=False),
+    "PyTorch threads": _torch_setting("get_num_threads", "set_num_threads"),
+    "PyTorch default type": _torch_setting("get_default_dtype", "set_default_dtype"),
+    "PyTorch gradient mode": _torch_setting("is_grad_enabled", "set_grad_enabled"),
+    "Dask configuration": Setting("dask.config", lambda m: m.config, lambda m, v: m.update(m.config, v), early=False),
 }
-ON_REQUEST: Final = frozenset(("thread limits", "NumPy seed", "pandas options", "Matplotlib settings"))
-"""Read only if the script may have set them: unset seeds must differ, and the others are slow to read or to write."""
+REGISTRIES: Final = {
+    "SQLite adapter": Registry("sqlite3", registries.read_adapters, registries.write_adapter),
+    "SQLite converter": Registry("sqlite3", registries.read_converters, registries.write_converter),
+    "CSV dialect": Registry("csv", registries.read_dialects, registries.write_dialect, early=True),
+    "MIME table": Registry("mimetypes", registries.read_mime_types, registries.write_mime_type, early=True),
+    "codec error handler": Registry("codecs", registries.read_error_handlers, registries.write_error_handler),
+    "codec search function": Registry("codecs", registries.read_search_functions, registries.write_search_function),
+    "signal handler": Registry("signal", registries.read_signal_handlers, registries.write_signal_handler),
+    "translation": Registry("gettext", registries.read_translations, registries.write_translation),
+}
+CHANGED_BY: Final = {
+    "sqlite3.register_adapter": "SQLite adapter",
+    "sqlite3.register_converter": "SQLite converter",
+    "csv.register_dialect": "CSV dialect",
+    "csv.unregister_dialect": "CSV dialect",
+    "mimetypes.add_type": "MIME table",
+    "mimetypes.init": "MIME table",
+    "codecs.register_error": "codec error handler",
+    "codecs.register": "codec search function",
+    "codecs.unregister": "codec search function",
+    "signal.signal": "signal handler",
+    "gettext.install": "translation",
+    "gettext.translation": "translation",
+    "torch.set_num_threads": "PyTorch threads",
+    "torch.set_default_dtype": "PyTorch default type",
+    "torch.set_grad_enabled": "PyTorch gradient mode",
+    "dask.config.set": "Dask configuration",
+}
+"""Functions whose whole effect is one setting. A call is still repeated if it can be, because a later import may depend
+on it. Otherwise the setting is requested."""
+ON_REQUEST: Final = frozenset(
+    (
+        *("thread limits", "NumPy seed", "pandas options", "Matplotlib settings", "Dask configuration"),
+        *("PyTorch threads", "PyTorch default type", "PyTorch gradient mode"),
+        *("codec error handler", "codec search function", "signal handler", "translation"),
+    )
+)
+"""Read only if the script may have set them. Unset seeds must differ, a server's signal handlers are not for its tasks,
+and the others are slow to read or to write."""
 COVERED: Final = re.compile(
     r"(numpy\.(seterr|set_printoptions)|sklearn\.set_config|socket\.setdefaulttimeout|pandas\.set_option"
     r"|matplotlib(\.pyplot)?\.(rc|rcParams(\.update)?|style\.use)|matplotlib\.style\.use)$"
@@ -144,21 +207,55 @@ COVERED: Final = re.compile(
 def read(requested: set[str]) -> dict[str, Any]:
     """Return the settings of this process by name."""
     values = {}
-    for name, setting in SETTINGS.items():
+    for name, setting in (SETTINGS | REGISTRIES).items():
         module = sys.modules.get(setting.module)
         if module is not None and (name not in ON_REQUEST or name in requested):
             try:
-                values[name] = setting.read(module)
-            except (AttributeError, OSError) as error:  # the module is still being imported, or is another of this name
+                if isinstance(setting, Registry):
+                    values.update(_named_entries(name, setting.read(module)))
+                else:
+                    values[name] = setting.read(module)
+            except (AttributeError, LookupError, OSError) as error:  # the module is half imported, or is another one
                 if name in requested:
                     warn(f"any change of the {name}", f"{type(error).__name__}: {error}")
     return values
 
 
+_entry_names: Final[dict[str, dict[Any, str]]] = {}
+"""The names of all entries that were ever read, by registry and key, so that a removal reaches the runners, too."""
+
+
+def _named_entries(registry: str, entries: registries.Entries) -> dict[str, tuple[Any, Any]]:
+    names = _entry_names.setdefault(registry, {})
+    for key in entries:
+        if key not in names:
+            label = f"{key!r} at {id(key):#x}" if callable(key) else repr(key)  # a class may be defined again
+            names[key] = f"{registry} for {label}"
+    return {name: (key, entries.get(key)) for key, name in names.items()}
+
+
+def kind_of(name: str) -> str:
+    """Return the name of an entry's registry, or the name itself for any other setting."""
+    return name.partition(" for ")[0]
+
+
+def phases(name: str) -> tuple[bool, ...]:
+    """Return when a setting is written: True stands for before the script's imports, and False for after them."""
+    if name in SETTINGS:
+        return (SETTINGS[name].early,)
+    if REGISTRIES[kind_of(name)].early:
+        return (True, False)
+    return (False,)
+
+
 def write(name: str, value: Any) -> None:
     """Apply a setting. Raises: any error of the library."""
-    setting = SETTINGS[name]
-    setting.write(importlib.import_module(setting.module), value)
+    if name in SETTINGS:
+        setting = SETTINGS[name]
+        setting.write(importlib.import_module(setting.module), value)
+    else:
+        registry = REGISTRIES[kind_of(name)]
+        registry.write(importlib.import_module(registry.module), *value)
 
 
 def is_default(name: str, value: Any) -> bool:
