@@ -12,6 +12,7 @@ from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_arguments
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, NotRunning, NotSupported, WrongType
 from zcluster.tasks.client.backend import TaskBackend
@@ -44,6 +45,7 @@ class ClusterRef:
         self._retries = retries
         monitor.watch_handle(self)
 
+    @shielded
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
         call: CallFuture[Any] = CallFuture(method, dump_arguments(method, args, kwargs), self._retries, keeps=self)
         process_links().submit(self.spec or self.find_cluster(), self.id, call)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from zcluster.actors import unseen, waits
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.pickling import Arguments
-from zcluster.client.channel import Shield
+from zcluster.client.shield import shielded
 from zcluster.errors import Closed
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.futures import CANCEL_WAIT_S
@@ -66,6 +66,7 @@ class CallFuture(ActorFuture[T]):
         call = f"the call of {self.method}() on the actor {self.link.actor_id}"
         self._report = weakref.finalize(self, unseen.report, liveness.forks, call, failure)
 
+    @shielded
     def _decode(self) -> None:
         if self._report is not None:
             self._report.detach()
@@ -77,11 +78,14 @@ class CallFuture(ActorFuture[T]):
         if not waits.wait_for(self, self.link.channel, self.done, timeout):
             raise TimeoutError()
 
+    @shielded
     def cancel(self, running: bool = False) -> bool:
         """Like `TaskFuture.cancel`. `running` stops only an async method; a plain one always runs to its end."""
         link = self.link
         if not self.done() and link.links.forks == liveness.forks:
-            with Shield(), link.channel.lock:
+            if link.channel.postpones(self.cancel, running):
+                return False
+            with link.channel.lock:
                 link.cancel(self, running)
             asyncio = sys.modules.get("asyncio")
             if asyncio is None or asyncio._get_running_loop() is None:

@@ -27,7 +27,7 @@ from zcluster.actors.connection import (
     process_channel,
     size_of,
 )
-from zcluster.client.channel import Shield
+from zcluster.client.shield import reentered, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
 from zcluster.tasks.protocol import RETURNED
 from zcluster.tasks.shipping import payload
@@ -110,9 +110,8 @@ class Inbox:
             self._taken_items += 1
             self._taken_bytes += size_of(entry[0])
             if 2 * self._taken_items >= AHEAD_ITEMS or 2 * self._taken_bytes >= AHEAD_BYTES:
-                with Shield():
-                    self.connection.send(Taken(self.number, self._taken_items, self._taken_bytes))
-                    self._taken_items = self._taken_bytes = 0
+                self.connection.send(Taken(self.number, self._taken_items, self._taken_bytes))
+                self._taken_items = self._taken_bytes = 0
         return entry
 
     def close(self) -> None:
@@ -141,11 +140,16 @@ class Items(Generic[T]):
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
+        self._unseen: list[T] = []  # taken, but a signal handler raised before the caller had it
         weakref.finalize(self, _drop, inbox).atexit = False
 
     def __iter__(self) -> Self:
         return self
 
+    def _put_back(self, item: T) -> None:
+        self._unseen.append(item)
+
+    @shielded_with_undo(_put_back)
     def __next__(self) -> T:
         while True:
             self.wait()
@@ -155,7 +159,7 @@ class Items(Generic[T]):
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until the next item or the end has arrived. Return False after `timeout` seconds."""
         inbox = self._own_inbox()
-        return inbox.is_ready() or waits.wait_for(inbox, inbox.channel, inbox.is_ready, timeout)
+        return bool(self._unseen) or inbox.is_ready() or waits.wait_for(inbox, inbox.channel, inbox.is_ready, timeout)
 
     def __aiter__(self) -> AsyncFor[T]:
         return AsyncFor(self.__anext__, self.abandon)
@@ -191,10 +195,15 @@ class Items(Generic[T]):
             with inbox.channel.lock, suppress(ValueError):
                 inbox.on_arrival.remove(wake)
 
+    @shielded
     def _take(self) -> tuple[T] | None:
         """Return the next item, or None if another consumer was quicker. Raises: StopIteration; the failure."""
         inbox = self._inbox
+        if inbox.channel.is_entered():
+            raise reentered("taking an item")
         with inbox.channel.lock:
+            if self._unseen and not inbox.is_closed:
+                return (self._unseen.pop(),)
             entry = inbox.take()
             if entry is None and inbox.is_ready():
                 raise StopIteration
@@ -217,16 +226,18 @@ class Items(Generic[T]):
             raise Closed("this iterator belongs to the parent process; read it there")
         return self._inbox
 
+    @shielded
     def close(self) -> None:
         """End the iteration, and close the generator. Does not wait for its `finally` blocks."""
-        if self._inbox.forks == liveness.forks:
-            with Shield(), self._inbox.channel.lock:
+        if self._inbox.forks == liveness.forks and not self._inbox.channel.postpones(self.close):
+            with self._inbox.channel.lock:
                 self._inbox.close()
 
     async def aclose(self) -> None:
         """Like `close`, for `contextlib.aclosing`."""
         self.close()
 
+    @shielded
     def abandon(self) -> None:
         """Close the generator so that a later read raises Closed, and does not pass for the end of the items."""
         inbox = self._own_inbox()
@@ -235,6 +246,7 @@ class Items(Generic[T]):
                 Closed(f"{inbox.name}() was closed, because an `async for` over it was cancelled or closed")
             )
 
+    @shielded
     def when_ended(self, callback: Callable[[bool], object]) -> None:
         """Call `callback(has_failed)` when the generator has ended. It runs under a lock, so it must not block."""
         inbox = self._inbox

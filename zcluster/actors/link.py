@@ -42,7 +42,7 @@ from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.actors.items import Inbox, Items
 from zcluster.actors.pickling import Arguments, add_inputs
-from zcluster.client.channel import Shield
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
 from zcluster.system.ask import ROUTER
@@ -180,6 +180,7 @@ class Link:
         self._fail_sent(error)
         self._fail(self.unsent.values(), error)
 
+    @shielded
     def on_inputs_ready(self, call: CallFuture[Any], failure: Ending | None) -> None:
         """Send a call with the results of its inputs, or end it as the failed one has ended. Runs without the lock."""
         arguments = call.arguments
@@ -314,23 +315,33 @@ class Links:
         if (util := sys.modules.get("multiprocessing.util")) is not None:  # its forked children skip `atexit`
             util.Finalize(None, _flush_at_exit, exitpriority=0)
 
+    @shielded
     def submit(self, spec: ClusterSpec, actor_id: str, call: CallFuture[Any]) -> None:
         """Add a call to its actor's link. Blocks while that link is full."""
-        link, futures, inputs = self._links.get(actor_id), call.arguments.inputs, None
+        if self.channel.is_entered():  # a finalizer makes this call
+            call.link = self.link_to(spec, actor_id)
+            self.channel.after(self._add, spec, actor_id, call)
+            return
+        link = self._links.get(actor_id)
         if link is not None and not link.has_room():
             link.wait_for_room()
-        with Shield():
-            with self.channel.lock:
-                link, call.number = self.link_to(spec, actor_id), next(self.numbers)
-                if futures:
-                    inputs = call.inputs = Inputs(futures, partial(link.on_inputs_ready, call))
-                link.add(call)
-            try:
-                if inputs is not None:
-                    inputs.watch(futures)
-            except Error:
-                call.cancel()
-                raise
+        self._add(spec, actor_id, call)
+
+    def _add(self, spec: ClusterSpec, actor_id: str, call: CallFuture[Any]) -> None:
+        futures = call.arguments.inputs
+        inputs = None
+        with self.channel.lock:
+            link = self.link_to(spec, actor_id)
+            call.number = next(self.numbers)
+            if futures:
+                inputs = call.inputs = Inputs(futures, partial(link.on_inputs_ready, call))
+            link.add(call)
+        try:
+            if inputs is not None:
+                inputs.watch(futures)
+        except Error:
+            call.cancel()
+            raise
 
     def link_to(self, spec: ClusterSpec, actor_id: str, kind: type[Link] = Link) -> Link:
         """Return the link to an actor, and make it if there is none. Needs the lock."""

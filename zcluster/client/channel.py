@@ -18,17 +18,18 @@ Invariants:
   * No thread goes to sleep while the set has unread sockets.
   * Every method first checks that it runs in the process that created the channel. A forked child gets `Closed` (or
     False) and creates its own channel.
-  * Ctrl-C is deferred while a message is half handled, and raised where it does no harm.
+  * The lock is taken only inside a `shielded` function. Signal handlers, and the functions passed to `after`, run on
+    a thread that neither drives nor waits in line. So they can use the client like any other thread, for any time.
+  * A finalizer can run anywhere. A call that it makes finds `is_entered` true, and must leave the state alone.
+  * An exception that no shield can defer may leave the state half changed. The owner is then told to `on_damage`.
   * Under gevent the threads are greenlets. Names in `threading` are looked up at each use, because a
     program may be patched after this module was imported.
 
-This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection` uses alone), `Shield` against Ctrl-C,
-`Waiters` and `Channel`.
+This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection` uses alone), `Waiters` and `Channel`.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal.signal` costs ten times as much
 import atexit
 import errno
 import os
@@ -38,14 +39,21 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from types import FrameType
-from typing import Any, ClassVar, Final, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import zmq
 
 from zcluster import platform
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.errors import Closed, LimitReached
+from zcluster.client.shield import (
+    SignalArrived,
+    reentered,
+    run_deferred,
+    shielded,
+    sleep_until_signal,
+    suppress_own_errors,
+)
+from zcluster.errors import Closed, Error, LimitReached
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
 from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors, no_threads
@@ -334,95 +342,6 @@ class SocketSet:
             self.remove(key)
 
 
-# -- Ctrl-C -----------------------------------------------------------------------------------------------------------
-SignalHandler = Callable[[int, FrameType | None], Any]
-
-
-class Shield:
-    """Defers Ctrl-C on the main thread, except inside `interruptible`.
-
-    Python runs signal handlers between any two bytecodes of the main thread: for example between receiving a message
-    and recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make
-    the client of a program that continues (a prompt, a notebook) give results to the wrong callers.
-
-    A shield defers SIGINT if it has a Python handler. Handlers of other signals can ask for the same with `defers`.
-    A deferred handler is always called in the end. Shields nest.
-    """
-
-    __slots__ = ("_outer", "_pending", "_previous", "_shut")
-    _outermost: ClassVar[Shield | None] = None
-    """The shield that the main thread is in."""
-
-    def __enter__(self) -> Shield:
-        self._previous: Any = None
-        self._outer: tuple[Shield, bool] | None = None
-        self._pending: dict[int, tuple[SignalHandler, FrameType | None]] = {}
-        self._shut = True
-        if threading.get_ident() != threading.main_thread().ident:
-            return self
-        if (outer := Shield._outermost) is not None:
-            self._outer = (outer, outer._shut)
-            outer._shut = True
-            return self
-        try:
-            Shield._outermost = self
-            # uWSGI's own handler, which Python does not know, ends its workers.
-            if callable(previous := _signal.getsignal(_signal.SIGINT)) and not liveness.UNDER_UWSGI:
-                self._previous = previous
-                _signal.signal(_signal.SIGINT, self._hold)
-        except BaseException:
-            self.__exit__()
-            raise
-        return self
-
-    @staticmethod
-    def defers(handler: SignalHandler, number: int, frame: FrameType | None) -> bool:
-        """For a signal handler: if the main thread is in a shut shield, arrange to call `handler` later."""
-        if (shield := Shield._outermost) is None or not shield._shut:
-            return False
-        shield._pending[number] = handler, frame
-        return True
-
-    def _hold(self, number: int, frame: FrameType | None) -> None:
-        if not self.defers(self._previous, number, frame):
-            self._previous(number, frame)
-
-    def _call_pending(self) -> None:
-        if self._pending:
-            number, (handler, frame) = self._pending.popitem()
-            try:
-                handler(number, frame)
-            finally:
-                self._call_pending()
-
-    def interruptible(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function during which Ctrl-C is raised at once, including one that was deferred before."""
-        shield = self if self._outer is None else self._outer[0]
-        try:
-            shield._shut = False
-            if shield._pending:
-                shield._call_pending()
-            return function(*arguments)
-        finally:
-            shield._shut = True
-
-    def __exit__(self, *_: object) -> None:
-        if self._outer is not None:
-            self._outer[0]._shut = self._outer[1]
-        elif self._previous is not None or Shield._outermost is self:
-            try:
-                if self._previous is not None:
-                    _signal.signal(_signal.SIGINT, self._previous)
-            finally:
-                Shield._outermost = None
-                if self._pending:
-                    self._call_pending()
-
-
-# The thread that forks becomes the child's main thread, and is not in the shield of the parent's.
-os.register_at_fork(after_in_child=lambda: setattr(Shield, "_outermost", None))
-
-
 # -- waiting threads --------------------------------------------------------------------------------------------------
 class Waiter:
     """One waiting thread. `promoted` means that it was woken to drive."""
@@ -496,6 +415,21 @@ class Waiters:
 
 
 # -- the channel ------------------------------------------------------------------------------------------------------
+class _Errand(NamedTuple):
+    """A call that was passed to `Channel.after`."""
+
+    function: Callable[..., object]
+    args: tuple[Any, ...]
+
+
+class _BreakError(Exception):
+    """A waiting thread must leave the channel for a moment: to run an errand, to raise, or else for signal handlers."""
+
+    def __init__(self, errand: _Errand | None = None, interruption: BaseException | None = None) -> None:
+        self.errand = errand
+        self.interruption = interruption
+
+
 class Channel:
     """DEALER sockets by key, driven by whichever thread waits. See the module's docstring.
 
@@ -509,6 +443,10 @@ class Channel:
         on_writable: Called with (key) when a key whose `send` returned False is writable again.
         probe: Send an empty message on every new connection, so that a restarted ROUTER learns of this client at once.
         quick: Returns whether an answer is expected so soon that a waiter should spin first; see `AdaptiveSpin`.
+
+    Attributes:
+        on_damage: Called, perhaps with the lock, after an exception has escaped from the middle of a change. The owner
+            must then stop using the channel and its own state.
     """
 
     def __init__(
@@ -526,7 +464,9 @@ class Channel:
     ) -> None:
         self.lock = threading.RLock()
         self._forks = liveness.forks
+        self._is_locked_here: Callable[[], bool] = self.lock._is_owned  # type: ignore[attr-defined]
         self.closed = False
+        self.on_damage: Callable[[], None] | None = None
         self._on_message = on_message
         self._on_deadline = on_deadline
         self._next_deadline = next_deadline
@@ -535,9 +475,10 @@ class Channel:
         self._spin = AdaptiveSpin()
         self._inner = platform.open_poller()
         self._sockets = SocketSet(self._inner, security, probe=probe, message_bytes_max=message_bytes_max)
-        self._after: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._after: deque[_Errand] = deque()
         self._watchers: dict[int, Callable[[int], None]] = {}
         self._waiters = Waiters()
+        self._waiting_threads: set[int] = set()  # the driver and all that wait in line
         self._driver = 0  # thread id of the waiter that drives
         self._turning = 0  # thread id of the thread that is inside a turn
         self._until: Nanoseconds = 0  # when the sleeping driver (or background thread) wakes by itself
@@ -559,6 +500,7 @@ class Channel:
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
+    @shielded
     def connect(self, key: int, endpoint: str) -> None:
         """Connect `key`; an existing connection of that key is closed first. Raises: Closed, zmq.ZMQError."""
         self._check()
@@ -570,6 +512,7 @@ class Channel:
         """Set the security keys for future connections. Needs the lock."""
         self._sockets.use(security)
 
+    @shielded
     def listen(self, key: int, endpoint: str) -> None:
         """Receive datagrams under `key`, through `on_message` like all other messages. Raises: Closed, OSError."""
         self._check()
@@ -577,6 +520,7 @@ class Channel:
             self._sockets.listen(key, endpoint)
             self._ring()
 
+    @shielded
     def remove(self, key: int) -> None:
         """Close the connection of `key`; nothing happens if there is none."""
         if self._forks == liveness.forks:
@@ -607,39 +551,72 @@ class Channel:
             return False
         if self._background is None:
             self._start()
-        shield = Shield._outermost
-        if len(parts) == 1 or (shield is not None and shield._shut):  # other threads need no shield of their own
-            sent = self._sockets.send(key, parts)
-        else:
-            with Shield():  # a half-sent message would corrupt every later one: Ctrl-C waits until the last part is out
-                sent = self._sockets.send(key, parts)
+        sent = self._sockets.send(key, parts)
         if self._sockets.unread and self._turning != threading.get_ident():
             self._ring()
         return sent
 
+    # -- calls from finalizers ----------------------------------------------------------------------------------------
+
+    def is_entered(self) -> bool:
+        """Return whether this thread is inside the channel. At the start of a public call, that means a finalizer."""
+        return self._is_locked_here() or threading.get_ident() in self._waiting_threads
+
+    def postpones(self, function: Callable[..., object], *args: Any) -> bool:
+        """If this thread is inside the channel, pass the call to `after` and return True."""
+        if not self.is_entered():
+            return False
+        self.after(function, *args)
+        return True
+
+    def report_damage(self, error: BaseException) -> None:
+        """Take an exception that has escaped from a change of the state. zcluster's own errors do no damage."""
+        if not isinstance(error, Error) and self.on_damage is not None and self._forks == liveness.forks:
+            on_damage, self.on_damage = self.on_damage, None
+            on_damage()
+
     # -- waiting -------------------------------------------------------------------------------------------------------
 
+    @shielded
     def wait(self, done: Callable[[], bool], timeout_s: float | None = None) -> bool:
         """Drive the channel until `done()`, or sleep while another waiter drives. Call this without the lock.
 
         `done` must be cheap, and change only in callbacks or with the lock held. Other threads may call it.
 
         Returns: The final value of `done()`, which is False after `timeout_s` seconds (None: no limit).
-        Raises: Closed.
+        Raises: Closed; Conflict, in a finalizer that has interrupted the channel's own work.
         """
         if done():
             return True
         give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
         self._check()
-        with Shield() as shield:
-            return self.wait_shielded(done, give_up, shield)
+        return self.wait_until(done, give_up)
 
-    def wait_shielded(self, done: Callable[[], bool], give_up: Nanoseconds, shield: Shield) -> bool:
-        """Like `wait`, for a caller that has entered a shield, until a monotonic time. It needs no `kick` before."""
+    def wait_until(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
+        """Like `wait`, for a shielded caller, until a monotonic time. It needs no `kick` before."""
         me = threading.get_ident()
-        if self._driver == me:  # called by a function given to `after`, on the thread that drives
-            return done() or self._drive(done, give_up, shield)
+        if me in self._waiting_threads or self._is_locked_here():
+            raise reentered("waiting for a result")
+        while True:
+            try:
+                return self._take_part(me, done, give_up)
+            except _BreakError as reason:
+                errand = reason.errand
+                interruption = reason.interruption
+            except BaseException as error:
+                self.report_damage(error)
+                raise
+            if interruption is not None:
+                raise interruption
+            if errand is None:
+                run_deferred()
+            else:
+                _run_errand(errand)
+
+    def _take_part(self, me: int, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
+        """Drive or wait in line, and hand the driving over at the end. Raises: _BreakError, Closed."""
         try:
+            self._waiting_threads.add(me)
             with self.lock:
                 if done():
                     self.kick()
@@ -653,25 +630,26 @@ class Channel:
                     self._driver = me
                     self._outer.modify(self._inner_fd, 0)
             if waiter is not None:
-                self._sleep(waiter, give_up, shield)
+                self._wait_in_line(waiter, give_up)
                 if not waiter.promoted:
                     self._check()
                     return done()
-            return self._drive(done, give_up, shield)
+            return self._drive(done, give_up)
         finally:
             if self._driver == me:
                 with self.lock:
                     self._pass_on()
+            self._waiting_threads.discard(me)
 
-    def _sleep(self, waiter: Waiter, give_up: Nanoseconds, shield: Shield) -> None:
+    def _wait_in_line(self, waiter: Waiter, give_up: Nanoseconds) -> None:
         """Sleep until done, out of time, or promoted."""
         try:
-            shield.interruptible(waiter.sleep, give_up)
+            _sleep(waiter.sleep, give_up)
         finally:
             with self.lock:
                 self._waiters.leave(waiter)
 
-    def _drive(self, done: Callable[[], bool], give_up: Nanoseconds, shield: Shield) -> bool:
+    def _drive(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
         ready: list[tuple[int, int]] = []
         while True:
             with self.lock:
@@ -681,19 +659,19 @@ class Channel:
                         return True
                 if self.closed or self._forks != liveness.forks:
                     self._check()
-                until = 0 if self._sockets.unread or self._after else self._next_deadline()
+                until = 0 if self._sockets.unread else self._next_deadline()
                 self._until = until = until if until < give_up else give_up
-            if self._after:
-                self._run_after(shield)
+            if self._after and (errand := self._take_errand()) is not None:
+                raise _BreakError(errand)
             now = time.monotonic_ns()
             if now >= give_up:
                 return False
             if until <= now:
                 ready = []
             elif self._quick is not None and self._quick():
-                ready = shield.interruptible(self._spin.poll, self._inner, min(until - now, _SLEEP_NS_MAX), now)
+                ready = _sleep(self._spin.poll, self._inner, min(until - now, _SLEEP_NS_MAX), now)
             else:
-                ready = shield.interruptible(self._inner.poll, _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9)
+                ready = _sleep(self._inner.poll, _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9)
             if not ready:
                 self._until = 0  # a deadline, or more to do
 
@@ -749,52 +727,47 @@ class Channel:
             self._on_writable(key)
 
     def after(self, function: Callable[..., object], *args: Any) -> None:
-        """Run `function` soon on the driving thread, without the lock, as users' callbacks need. Needs the lock.
+        """Run `function` soon, without the lock, as users' callbacks need. Needs the lock.
 
-        The function must not raise. There is no caller to report to, so its exceptions are dropped.
+        A waiting thread runs it, or else the background thread. The function is shielded, and must not raise: there is
+        no caller to report to, so its exceptions are dropped, except those of signal handlers.
         """
-        self._after.append((function, args))
+        self._after.append(_Errand(function, args))
         if self._turning != threading.get_ident():
             self._ring()
 
-    def _run_after(self, shield: Shield | None) -> None:
-        while self._after:
-            try:
-                function, args = self._after.popleft()
-            except IndexError:  # another thread was quicker
-                return
-            try:
-                if shield is None:
-                    function(*args)
-                else:
-                    shield.interruptible(function, *args)
-            except Exception:
-                pass
+    def _take_errand(self) -> _Errand | None:
+        try:
+            return self._after.popleft()
+        except IndexError:  # another thread was quicker
+            return None
 
     def _run(self) -> None:
         """Body of the background thread."""
-        ready: list[tuple[int, int]] = []
-        while True:
-            with self.lock:
-                if self.closed:
-                    self._watched = False
-                    self._release()
-                    return
-                if self._driver:  # it handles the deadlines; a finite sleep saves its next calls a wake-up
-                    until = max(time.monotonic_ns() + DRIVER_CHECK_NS, self._next_deadline())
-                else:
-                    self._turn(ready)
-                    until = 0 if self._sockets.unread or self._after else self._next_deadline()
-                    self._until = until
-                self._background_until = until
-            if self._after and not self._driver:
-                self._run_after(None)
-            ready = []
+        is_readable = False
+        while (until := self._background_turn(is_readable)) is not None:
+            while not self._driver and (errand := self._take_errand()) is not None:
+                _run_errand(errand)
             now = time.monotonic_ns()
-            if until > now and self._outer.poll(_SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9):
-                with self.lock:
-                    if not self._driver and not self.closed:
-                        ready = self._inner.poll(0)
+            timeout_s = _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9
+            is_readable = until > now and bool(self._outer.poll(timeout_s))
+
+    @shielded  # under gevent, signal handlers run on this thread too
+    def _background_turn(self, is_readable: bool) -> Nanoseconds | None:
+        """Do a turn unless a caller drives. Return the time until which to sleep, or None if the channel is closed."""
+        with self.lock:
+            if self.closed:
+                self._watched = False
+                self._release()
+                return None
+            if self._driver:  # it handles the deadlines; a finite sleep saves its next calls a wake-up
+                until = max(time.monotonic_ns() + DRIVER_CHECK_NS, self._next_deadline())
+            else:
+                self._turn(self._inner.poll(0) if is_readable else ())
+                until = 0 if self._sockets.unread or self._after else self._next_deadline()
+                self._until = until
+            self._background_until = until
+            return until
 
     def kick(self, recheck: bool = False) -> None:
         """Wake the sleeping thread if the next deadline has moved forward. Any thread may call this, with or without
@@ -844,6 +817,7 @@ class Channel:
                 if self._background is None:
                     self._start()
 
+    @shielded
     def close(self) -> None:
         """Close the sockets and end the background thread; waiters get `Closed`. Harmless when repeated or forked."""
         if self._forks != liveness.forks or self.closed:
@@ -872,6 +846,22 @@ class Channel:
     def __del__(self) -> None:
         if hasattr(self, "_bell"):
             self._bell.close()
+
+
+def _sleep(sleep: Callable[..., T], *args: Any) -> T:
+    """Return `sleep(*args)`. Raises: _BreakError, for a signal or for an exception such as gevent's `Timeout`."""
+    try:
+        return sleep_until_signal(sleep, *args)
+    except SignalArrived:
+        raise _BreakError from None
+    except BaseException as error:
+        raise _BreakError(interruption=error) from None
+
+
+@shielded
+def _run_errand(errand: _Errand) -> None:
+    with suppress_own_errors():
+        errand.function(*errand.args)
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()

@@ -21,12 +21,13 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.types import SECOND, Nanoseconds, ReplicaId
-from zcluster.client.channel import Channel, Shield
+from zcluster.client.channel import Channel
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup
 from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
 from zcluster.transport.sockets import Part, Security
@@ -176,6 +177,7 @@ class Slot(msgspec.Struct, eq=False):
 class ThreadConnection(Connection):
     """The connection for the threads of one process. Its Channel decides which thread drives the sockets."""
 
+    @shielded
     def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
         super().__init__(spec, frames_in_flight)
         self.channel = Channel(
@@ -203,6 +205,7 @@ class ThreadConnection(Connection):
             return self._call(timeout, self.session.read_all, ops)
         return self._call(timeout, self.session.write_all, ops, size_bytes)
 
+    @shielded
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         """See Backend.ask."""
         timeout_ns(timeout)
@@ -213,34 +216,45 @@ class ThreadConnection(Connection):
             self.channel.wait(slot.is_done, wait + min(timeout, 1e8))
         finally:
             if not slot.done:
-                with Shield(), self.channel.lock:
+                with self.channel.lock:
                     question.withdraw()
         answer = slot.value if slot.done else self.session.read_timeout()
         if isinstance(answer, Exception):
             raise answer
         return answer
 
+    @shielded
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        with Shield():
-            with self.channel.lock:
+        channel = self.channel
+        if channel.postpones(self.with_session, action):
+            return
+        try:
+            with channel.lock:
                 now = _monotonic_ns()
                 action(self.session, now)
                 self._flush(now)
-            self.channel.kick()
+            channel.kick()
+        except BaseException as error:
+            channel.report_damage(error)
+            raise
 
+    @shielded
     def _call(self, timeout: float, queue: Callable[..., None], request: Op | Ops, *details: int) -> Any:
         """Put a request into the session with `queue`, one of the session's methods, and wait for its result."""
         span_ns, slot, channel = timeout_ns(timeout), Slot(), self.channel
-        with Shield() as shield:  # a request is queued as a whole or not at all
+        try:
             with channel.lock:
                 now = _monotonic_ns()
                 queue(request, slot, now + span_ns, *details)
                 self._flush(now)
-            try:
-                channel.wait_shielded(slot.is_done, now + span_ns + GRACE_NS, shield)
-            except Closed:
-                if not slot.done:
-                    raise
+        except BaseException as error:
+            channel.report_damage(error)
+            raise
+        try:
+            channel.wait_until(slot.is_done, now + span_ns + GRACE_NS)
+        except Closed:
+            if not slot.done:
+                raise
         if not slot.done:
             raise Unknown("the client's own threads did not get to run in time: the outcome is not known")
         if isinstance(slot.value, Exception):
@@ -250,13 +264,21 @@ class ThreadConnection(Connection):
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
         self.channel.after(function, *arguments)
 
+    @shielded
     def close(self) -> None:
+        if self.channel.postpones(self.close):
+            return
         with self.channel.lock:
             self.session.close()
             self._deliver_results()
             self._deliver_notices()
         self.channel.kick(recheck=True)
         self.channel.close()
+
+    @shielded
+    def close_in_background(self) -> None:
+        with self.channel.lock:  # only the background thread can hold it, and it never waits for this one
+            self.channel.after(self.close)
 
     # -- with the channel's lock held ---------------------------------------------------------------------------------
     def _on_message(self, replica: int, parts: list[bytes], now: Nanoseconds) -> None:

@@ -8,19 +8,22 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.kv.operations import checked_revision
 from zcluster.client.requests import text
+from zcluster.client.shield import Doorbell, reentered, shielded
 from zcluster.coordination.acquiring import Acquisition, Taken, describe_holders
 from zcluster.coordination.arguments import HasKV, check_blocking, check_callback, check_client, checked_timeout
 from zcluster.coordination.holdings import Holding, Holdings, holdings_of
 from zcluster.coordination.owners import Owner, calling_task, calling_thread
 from zcluster.coordination.queue import Entry, Queue, SemaphoreQueue
 from zcluster.coordination.steps import Steps, run, run_async
-from zcluster.errors import Closed, Conflict, LeaseExpired, Timeout
+from zcluster.errors import Closed, Conflict, Error, LeaseExpired, Timeout
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.client.kv.transaction import AsyncTransaction, Transaction
@@ -82,6 +85,7 @@ class _Claims(Generic[Guarded]):
             return 0.0
         return max(0.0, float(holding.claim.lease.valid_until - time.monotonic_ns()) / 1e9)
 
+    @shielded
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Call `callback`, possibly in another thread, if the caller's turn is lost before it is released.
 
@@ -113,6 +117,7 @@ class _Claims(Generic[Guarded]):
                 return self._guarded(entry.key, token)
         raise LeaseExpired(f"{self._queue.name} is no longer held by the holder with token {token}")
 
+    @shielded
     def _find(self, owner: Owner) -> Holding | None:
         """The owner's turn. One whose own object no longer exists passes to this object of the same name."""
         if turns := self._turns.get((os.getpid(), owner)):
@@ -170,7 +175,7 @@ class _Claims(Generic[Guarded]):
                 raise
             return None
         pipelines = holdings.pipelines if len(value) <= MERGED_VALUE_MAX else holdings.kv
-        wakeup = asyncio.Event() if self._in_loop else threading.Event()
+        wakeup = asyncio.Event() if self._in_loop else Doorbell()
         try:
             claim = yield from Acquisition(pipelines, queue, line, wakeup, deadline).steps(value, self._ttl)
         except Taken:
@@ -203,6 +208,24 @@ def check_kind(client: HasKV, name: str, *, in_loop: bool) -> None:
     check_client(client, name, in_loop=in_loop, twin=name.removeprefix("Async") if in_loop else f"Async{name}")
 
 
+_in_line: Final[set[tuple[int, str]]] = set()
+"""(thread, prefix of the queue) for each blocking `acquire` and `release` that is under way."""
+liveness.after_fork(_in_line.clear)
+
+
+@contextmanager
+def _marked_as_in_line(queue: Queue) -> Iterator[None]:
+    """Refuse the call of a signal handler that would wait behind the call which it has interrupted."""
+    thread = threading.get_ident()
+    if any((thread, prefix) in _in_line for prefix in (queue.prefix, *queue.rivals)):
+        raise reentered(f"using {queue.name}")
+    try:
+        _in_line.add((thread, queue.prefix))
+        yield
+    finally:
+        _in_line.discard((thread, queue.prefix))
+
+
 class Holder(_Claims["Transaction"]):
     """The base of the classes for threads."""
 
@@ -219,11 +242,19 @@ class Holder(_Claims["Transaction"]):
     def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
         deadline = self._deadline(timeout, blocking)
         steps = self._acquire(self._caller(), value, timeout, blocking, deadline)
-        return run(self._client.kv, steps, deadline if blocking else math.inf)
+        with _marked_as_in_line(self._queue):
+            return run(self._client.kv, steps, deadline if blocking else math.inf)
 
     def _give_back(self) -> None:
         holding = self._holding(self._caller())
-        run(holding.holdings.kv, self._release(holding))
+        with _marked_as_in_line(self._queue):
+            run(holding.holdings.kv, self._release(holding))
+
+    def _undo_take(self, token: int | None) -> None:
+        """Release a turn whose token has not reached the caller, because a signal handler has raised."""
+        if token is not None:
+            with suppress(Error):
+                self._give_back()
 
 
 class AsyncHolder(_Claims["AsyncTransaction"]):

@@ -7,6 +7,7 @@ from types import TracebackType
 from typing import Literal, overload
 
 from zcluster.client.requests import text
+from zcluster.client.shield import shielded, shielded_with_undo
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.claims import Holder, check_kind, holder_name
 from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue, leader
@@ -21,6 +22,7 @@ class BaseLock(Holder):
     def acquire(self, timeout: float | None = None, *, blocking: Literal[True] = True) -> int: ...
     @overload
     def acquire(self, timeout: float | None = None, *, blocking: bool) -> int | None: ...
+    @shielded_with_undo(Holder._undo_take)
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> int | None:
         """Wait for a turn, at most `timeout` seconds (default: the object's own).
 
@@ -31,6 +33,7 @@ class BaseLock(Holder):
         """
         return self._take(holder_name(self._who), timeout, blocking)
 
+    @shielded
     def release(self) -> None:
         """End this thread's turn. Raises: Conflict, if it is not a holder; LeaseExpired, if the turn was lost."""
         self._give_back()
@@ -42,6 +45,7 @@ class BaseLock(Holder):
     def __enter__(self) -> int:
         return self.acquire()
 
+    @shielded
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -132,6 +136,7 @@ class Election(Holder):
     def __init__(self, client: HasKV, name: str, ttl: float = 10) -> None:
         super().__init__(client, Queue("election", name), ttl)
 
+    @shielded_with_undo(Holder._undo_take)
     def campaign(self, value: str, timeout: float | None = None) -> int:
         """Become a candidate, and wait at most `timeout` seconds until this thread is the leader.
 
@@ -144,6 +149,7 @@ class Election(Holder):
         assert token is not None
         return token
 
+    @shielded
     def resign(self) -> None:
         """Step down. Raises: Conflict, if this thread is not the leader; LeaseExpired, if it lost the role."""
         self._give_back()

@@ -7,6 +7,7 @@
     Sleep(seconds, wakeup)            None
 
 An exception during a step, including cancellation and Ctrl-C, is raised in the generator, which may then clean up.
+Signal handlers run only while a step sleeps (`client.shield`), so the generator's own code is never interrupted.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
+from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
 
 T = TypeVar("T")
@@ -55,7 +57,7 @@ class Change(NamedTuple):
 
 
 class Sleep(NamedTuple):
-    """Wait for `seconds`, or until `wakeup` is set: a `threading.Event` or an `asyncio.Event`, to suit the driver."""
+    """Wait for `seconds`, or until `wakeup` is set: a `Doorbell` or an `asyncio.Event`, to suit the driver."""
 
     seconds: float
     wakeup: Any = None
@@ -117,6 +119,7 @@ def call_seconds(deadline: float) -> float:
     return CALL_S if deadline == math.inf else min(CALL_S, max(CALL_S_MIN, deadline - time.monotonic()))
 
 
+@shielded
 def run(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
     """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls."""
     try:
@@ -144,9 +147,10 @@ def _wait(kv: Any, step: Change | Sleep) -> None:
         try:
             _watch(kv, step)
         except LimitReached:
-            time.sleep(min(POLL_S, step.seconds))
+            interruptible(time.sleep, min(POLL_S, step.seconds))
     else:
-        (step.wakeup or threading.Event()).wait(min(step.seconds, threading.TIMEOUT_MAX))
+        wakeup = step.wakeup or Doorbell()
+        interruptible(wakeup.wait, max(0.0, min(step.seconds, threading.TIMEOUT_MAX)))
 
 
 def _watch(kv: Any, awaited: Change) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.client.shield import shielded
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.jobs import options, records
 from zcluster.jobs.definition import Function, JobSpec, required_spec, stored_spec
@@ -105,9 +106,10 @@ class Clock:
         liveness.after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a finalizer may enqueue a job
         self.process = os.urandom(4).hex()
 
+    @shielded
     def read(self) -> int:
         with self._lock:
             now = time.time_ns()

@@ -4,38 +4,29 @@
     shortage       this program lacks memory, stack or a module, or treats warnings as errors
 
 Either one leaves a copy that no other program has. A method can also catch what a signal handler raises, so `watched`
-observes the handlers themselves. The other kinds are recognized only if they leave the method.
+has the shield note that. The other kinds are recognized only if they leave the method.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` converts each result to an enum, which is 50 times slower
-import ctypes
 import dis
 import inspect
-import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import compress, pairwise
+from itertools import pairwise
 from traceback import walk_stack
 from types import FrameType, TracebackType
 from typing import Any, Final, TypeVar
 
-import msgspec
-
-from zcluster.client.channel import Shield, SignalHandler
+from zcluster.client.shield import noting_handlers, shielded, witness
 
 T = TypeVar("T")
 SHALLOW_FRAMES: Final = 100
 """An ordinary program uses no more of the stack than this when it calls a method."""
-_SIGNALS: Final = sorted(map(int, signal.valid_signals()))
 _RAISE: Final = dis.opmap["RAISE_VARARGS"]
 _EVENTS: Final = ("call", "line", "return", "exception", "opcode", "c_call", "c_return", "c_exception")
-_sigaction: Final = ctypes.PyDLL(None).sigaction
-_Action: Final = ctypes.c_uint64 * 32
-"""Room for a `struct sigaction`."""
 
 
 class _Thread(threading.local):
@@ -43,12 +34,12 @@ class _Thread(threading.local):
 
     Attributes:
         method: The name of the replicated method that it is in, unless that only reads.
-        raised: What a signal handler has raised during the current `watched` call.
+        handlers_running: The signal handlers that were running when the current `watched` call began.
         around: The exception that the program was handling when it made that call.
     """
 
     method: str | None = None
-    raised: BaseException | None = None
+    handlers_running = 0
     around: BaseException | None = None
 
 
@@ -56,85 +47,38 @@ thread: Final = _Thread()
 
 
 # -- signal handlers --------------------------------------------------------------------------------------------------
-class _Observer(msgspec.Struct, frozen=True):
-    """Stands in for a signal handler, and notes what it raises.
-
-    Attributes:
-        action: The kernel's settings for the signal. `signal.signal` resets them, and with them the effect of
-            `siginterrupt` and any handler that a C library has installed.
-    """
-
-    number: int
-    handler: SignalHandler
-    action: Any
-
-    def __call__(self, number: int, frame: FrameType | None) -> Any:
-        if Shield.defers(self.__call__, number, frame):  # the client has a request half queued
-            return None
-        try:
-            return self.handler(number, frame)
-        except BaseException as error:
-            thread.raised = error
-            raise
-
-
+@shielded
 def watched(work: Callable[..., T], *arguments: Any) -> T:
     """Return `work(*arguments)`. If a signal handler raises meanwhile, raise that, even if `work` has caught it."""
-    observers: list[_Observer] = []
-    outer = thread.method, thread.raised, thread.around  # set if a signal handler makes this call
+    outer = thread.method, thread.handlers_running, thread.around  # set if a signal handler makes this call
     try:
-        thread.raised, thread.around = None, sys.exception()
-        _observe(observers)
-        try:
-            result = work(*arguments)
-        except BaseException as error:
-            if error is not thread.raised:
-                check()
-            raise
-        check()
-        return result
+        if witness.handlers_running > thread.handlers_running:
+            thread.method = None  # the handler makes this call, and not the method that it has interrupted
+        thread.handlers_running = witness.handlers_running
+        thread.around = sys.exception()
+        with noting_handlers():
+            try:
+                result = work(*arguments)
+            except BaseException as error:
+                if error is not witness.raised:
+                    check()
+                raise
+            check()
+            return result
     finally:
-        thread.method, thread.raised, thread.around = outer
-        try:
-            _restore(observers)
-        except BaseException:
-            _restore(observers)
-            raise
+        thread.method, thread.handlers_running, thread.around = outer
 
 
 def check() -> None:
     """Raise what a signal handler has raised during this `watched` call."""
-    if thread.raised is not None:
-        raise thread.raised
-
-
-def _observe(observers: list[_Observer]) -> None:
-    for number in compress(_SIGNALS, map(callable, map(_signal.getsignal, _SIGNALS))):
-        if type(handler := _signal.getsignal(number)) is _Observer:
-            continue
-        observer = _Observer(number, handler, _Action())
-        _sigaction(number, None, observer.action)
-        observers.append(observer)
-        try:
-            _signal.signal(number, observer)
-        except ValueError as error:
-            if error.__traceback__ is None or error.__traceback__.tb_next is not None:  # raised by a handler
-                raise
-            return  # handlers run only in the main thread
-        _sigaction(number, observer.action, None)
-
-
-def _restore(observers: list[_Observer]) -> None:
-    for observer in observers:
-        if _signal.getsignal(observer.number) is observer:  # a handler may have installed another
-            _signal.signal(observer.number, observer.handler)
-            _sigaction(observer.number, observer.action, None)
+    if witness.raised is not None:
+        raise witness.raised
 
 
 # -- exceptions -------------------------------------------------------------------------------------------------------
 def interruption(error: BaseException) -> BaseException | None:
     """The exception from outside that `error` is, or that the method was handling when it raised `error`."""
-    return next(filter(_is_from_outside, _chain(error)), None) if thread.raised is None else thread.raised
+    return next(filter(_is_from_outside, _chain(error)), None) if witness.raised is None else witness.raised
 
 
 def shortage(error: BaseException) -> BaseException | None:

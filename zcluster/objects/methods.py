@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from zcluster.client.shield import interruptible
 from zcluster.errors import Unpicklable
 from zcluster.objects import interrupts
 from zcluster.objects.digest import ATOMS
@@ -51,7 +52,7 @@ def run_read(look: Look, state: object) -> Result:
 def _invoke(look: Look, state: object) -> Result:
     """Run `look` to its end. A lazy result may still change the state, so every copy evaluates it."""
     try:
-        value = look(state)
+        value = interruptible(look, state)
         result = Result(value if type(value) in ATOMS or value is state else _materialized(value))
     except BaseException as error:  # `sys.exit()` ends the method in every copy, and concerns only its caller
         result = Result(None, error)

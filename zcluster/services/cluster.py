@@ -13,7 +13,7 @@ from zcluster.actors.future import CallFuture
 from zcluster.actors.link import Link, process_links
 from zcluster.actors.pickling import Arguments, dump_arguments
 from zcluster.base.types import SECOND
-from zcluster.client.channel import Shield
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, Error, Timeout
 from zcluster.services import gauge
@@ -103,21 +103,24 @@ class ServiceCall(CallFuture[Any], RoutedCall):
         CallFuture.__init__(self, method, arguments, 0, None)
         self._transport = transport
 
+    @shielded
     def begin(self) -> ServiceCall:
         transport, futures = self._transport, self.arguments.inputs
-        with Shield():
-            with transport.lock:
-                self.number = next(transport.links.numbers)
-                self._enter_lobby()
-                if not futures:
-                    self.route.submit(self)
-                    return self
-                inputs = self.inputs = Inputs(futures, self._on_inputs_ready)
-            try:
-                inputs.watch(futures)
-            except Error:
-                self.cancel()
-                raise
+        if transport.links.channel.postpones(self.begin):  # a finalizer makes this call
+            self.link = transport.lobby
+            return self
+        with transport.lock:
+            self.number = next(transport.links.numbers)
+            self._enter_lobby()
+            if not futures:
+                self.route.submit(self)
+                return self
+            inputs = self.inputs = Inputs(futures, self._on_inputs_ready)
+        try:
+            inputs.watch(futures)
+        except Error:
+            self.cancel()
+            raise
         return self
 
     def _enter_lobby(self) -> None:

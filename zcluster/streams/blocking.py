@@ -9,6 +9,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
+from zcluster.client.shield import reentered, shielded_with_undo
 from zcluster.coordination.steps import run
 from zcluster.errors import NotSupported
 from zcluster.streams.arguments import Item, checked_retention
@@ -197,14 +198,27 @@ class Stream(BaseStream):
 class Reader(BaseReader):
     """An iterator over a stream's records, for one thread at a time. Get one with `Stream.read`."""
 
+    _is_advancing = False
+
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Record:
-        if self._records and not self._closed:
-            return self._records.popleft()
-        return self.next()
+        records = self._records
+        if not records or self._closed:
+            return self.next()
+        record = records[0]
+        try:  # a shield would take longer than the rest of reading a record
+            return records.popleft()
+        except BaseException:  # from a signal handler
+            if not records or records[0] is not record:
+                records.appendleft(record)
+            raise
 
+    def _put_back(self, record: Record) -> None:
+        self._records.appendleft(record)
+
+    @shielded_with_undo(_put_back)
     def next(self, timeout: float | None = None) -> Record:
         """Return the next record.
 
@@ -213,7 +227,13 @@ class Reader(BaseReader):
                 not answer gets one second more.
             StopIteration: The reader is closed, or has reached the end and does not follow.
         """
-        record = run(None, self._advance(timeout))
+        if self._is_advancing:
+            raise reentered("reading from this reader")
+        try:
+            self._is_advancing = True
+            record = run(None, self._advance(timeout))
+        finally:
+            self._is_advancing = False
         if record is None:
             raise StopIteration
         return record

@@ -32,7 +32,9 @@ class QuickLink:
     forks = liveness.forks
     files = None
     outbox = ()
-    channel = SimpleNamespace(lock=threading.RLock(), wait=lambda done, timeout_s: done())
+    channel = SimpleNamespace(
+        lock=threading.RLock(), wait=lambda done, timeout_s: done(), postpones=lambda *call: False
+    )
 
     def __init__(self) -> None:
         self._outbox: list[Chunk] = []

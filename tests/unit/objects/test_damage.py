@@ -18,7 +18,7 @@ import pytest
 
 from tests.depth import DEPTH
 from zcluster import objects
-from zcluster.client.channel import Shield
+from zcluster.client.shield import interruptible
 from zcluster.errors import Conflict, InvalidInput, NoQuorum, Unknown, Unpicklable, WrongType
 from zcluster.objects import Diverged, Replicated, caller, reads, storage
 from zcluster.objects.formats import decode_record, encode_record
@@ -167,10 +167,9 @@ def test_a_signal_waits_while_the_client_has_a_request_half_queued(open_, alarm,
     mine, steps = open_(), []
 
     def append(*request):
-        with Shield() as shield:
-            alarm()
-            steps.append("queued")
-            shield.interruptible(steps.append, "waited")
+        alarm()
+        steps.append("queued")
+        interruptible(steps.append, "waited")
 
     monkeypatch.setattr(mine._caller.storage, "append", append)
     with pytest.raises(TimeoutError):

@@ -33,6 +33,7 @@ from zcluster.adapters.etcd.attempts import (
 from zcluster.adapters.etcd.store import CHANCE, UPDATES, check_fork
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Target, Update, UpdateQueues
 from zcluster.client.requests import Op, timeout_ns
+from zcluster.client.shield import interruptible
 from zcluster.coordination.steps import Sleep, Steps
 from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
@@ -172,7 +173,8 @@ class Connection(ABC):
     def _call(self, node: int, method: m.Method, message: Any, seconds: float, metadata: Metadata) -> Steps[Any]:
         """Send one request to one node. Raises: grpc.RpcError, Closed."""
         try:
-            return (yield lambda *_: self.stub(node, method)(message, timeout=seconds, metadata=metadata))
+            stub = self.stub(node, method)
+            return (yield lambda *_: interruptible(stub, message, timeout=seconds, metadata=metadata))
         except CHANNEL_CLOSED:
             self.check_open()
             raise

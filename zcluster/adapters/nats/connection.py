@@ -19,6 +19,7 @@ from nats.aio.client import Client as NatsClient
 
 from zcluster.adapters.nats.address import NatsAddress
 from zcluster.client.session import CLOSED
+from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
 from zcluster.transport import liveness
 
@@ -78,9 +79,13 @@ class Connection:
         return int(self._client.max_payload)
 
     # -- for any thread -----------------------------------------------------------------------------------------------
+    @shielded
     def run(self, work: Work[T]) -> T:
         future = self.submit(work)
+        ended = Doorbell()
+        future.add_done_callback(lambda _: ended.set())
         try:
+            interruptible(ended.wait)
             return future.result()
         finally:
             future.cancel()  # after Ctrl-C
@@ -88,6 +93,7 @@ class Connection:
     async def run_async(self, work: Work[T]) -> T:
         return await asyncio.wrap_future(self.submit(work))
 
+    @shielded
     def submit(self, work: Work[T]) -> Future[T]:
         """Start a coroutine without waiting for it. Raises: Closed."""
         if self._forks != liveness.forks:

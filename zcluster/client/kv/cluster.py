@@ -20,6 +20,7 @@ from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
 from zcluster.client.session import CLOSED, ClientSession
+from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.transport import liveness
@@ -93,6 +94,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
     def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
         super().__init__(spec, frames_in_flight, outdated)
         self._connections: dict[int, ThreadConnection] = {}  # by `liveness.forks`; a child leaves its parent's alone
+        self._spares: dict[int, ThreadConnection] = {}
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         connection = self._connected()
@@ -140,7 +142,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
         if not deadline:
             raise error
         while time.monotonic_ns() < deadline:
-            time.sleep(VERSION_RETRY_S)
+            interruptible(time.sleep, VERSION_RETRY_S)
             with suppress(NotSupported):
                 return send()
         raise self._advise(error, version_needed(op)) from None
@@ -157,30 +159,39 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return SessionFeed(self._connected().with_session, self._advise)
 
     def _connected(self) -> ThreadConnection:
-        forks = liveness.forks
-        connection = self._connections.get(forks)
-        if connection is not None:
+        """Return the connection for a call. A finalizer that has interrupted another call gets a spare one."""
+        connection = self._connections.get(liveness.forks) or self._connect(self._connections)
+        if not connection.channel.is_entered():
             return connection
+        spare = self._spares.get(liveness.forks) or self._connect(self._spares)
+        if spare.channel.is_entered():
+            raise reentered("a call of the store")
+        return spare
+
+    @shielded
+    def _connect(self, connections: dict[int, ThreadConnection]) -> ThreadConnection:
         if self._closed:
             raise Closed(CLOSED)
         # If two threads get here at once, one connection is kept. A lock would not do: it could be held across a fork.
         created = ThreadConnection(self.spec, self._frames_in_flight)
-        kept = self._connections.setdefault(forks, created)
+        kept = connections.setdefault(liveness.forks, created)
         if kept is not created:
             created.close()
         return kept
 
+    @shielded
     def close(self) -> None:
         self._closed = True
-        connection = self._connections.pop(liveness.forks, None)
-        if connection is not None:
-            connection.close()
+        for connections in (self._connections, self._spares):
+            connection = connections.pop(liveness.forks, None)
+            if connection is not None:
+                connection.close()
 
     def __del__(self) -> None:
         """Close a dropped client. Its background thread does that, since this can run at any point of any thread."""
         if not liveness:  # the interpreter is shutting down and has cleared this module
             return
-        connection = getattr(self, "_connections", {}).get(liveness.forks)
-        if connection is not None:
-            with connection.channel.lock:  # only the background thread can hold it, and it never waits for this one
-                connection.channel.after(connection.close)
+        for name in ("_connections", "_spares"):
+            connection = getattr(self, name, {}).get(liveness.forks)
+            if connection is not None:
+                connection.close_in_background()

@@ -8,7 +8,6 @@ A reader may be arbitrarily slow. If it falls behind the cluster's history, it g
 from __future__ import annotations
 
 import asyncio
-import queue
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -17,6 +16,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.client.requests import TIMEOUT_S_MAX
+from zcluster.client.shield import Doorbell, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
 from zcluster.transport import liveness
 
@@ -122,6 +122,7 @@ class Reader(ABC):
             self._changes = iter(())
         return not self.closed
 
+    @shielded
     def close(self) -> None:
         """End the watch, and stop a reader that waits for a change. Idempotent."""
         if self.closed:
@@ -142,21 +143,28 @@ class Watch(Reader):
 
     def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
         super().__init__(feed, prefix, revision, previous)
-        self._answers: queue.SimpleQueue[Any] = queue.SimpleQueue()  # looked up now: gevent may have replaced it
+        self._answers: deque[Any] = deque()
+        self._arrived = Doorbell()
         self._ask()
 
     def receive(self, answer: Any) -> None:
-        self._answers.put(answer)
+        self._answers.append(answer)
+        self._arrived.set()
+
+    def _put_back(self, change: Change) -> None:
+        self._changes = iter([change, *self._changes])
 
     def __iter__(self) -> Watch:
         return self
 
+    @shielded_with_undo(_put_back)
     def __next__(self) -> Change:
         change = next(self._changes, None) or self._wait(None)
         if change is None:
             raise StopIteration
         return change
 
+    @shielded_with_undo(_put_back)
     def next(self, timeout: float | None = None) -> Change:
         """Return the next change, waiting at most `timeout` seconds (None: no limit; 0: do not wait).
 
@@ -174,12 +182,17 @@ class Watch(Reader):
         while (change := next(self._changes, None)) is None:
             if self._forks != liveness.forks:
                 raise Closed("this watch belongs to the parent process; a forked child begins its own")
-            rest_s = None if give_up is None else max(0, give_up - time.monotonic())
+            self._arrived.clear()
+            if self.closed:
+                return None
+            if not self._answers:
+                rest_s = None if give_up is None else max(0, give_up - time.monotonic())
+                if not interruptible(self._arrived.wait, rest_s):
+                    raise no_change(self.prefix, timeout)
+                continue
             try:
-                if self.closed or not self._open(self._answers.get(timeout=rest_s)):
+                if not self._open(self._answers.popleft()):
                     return None
-            except queue.Empty:
-                raise no_change(self.prefix, timeout) from None
             except NotSupported as error:
                 raise self._feed.explain(self, error) from None
             self._ask()

@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import Transaction
+from zcluster.client.shield import reentered, shielded, shielded_with_undo
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Closed
@@ -38,6 +39,7 @@ class Batch(BaseBatch["Group"]):
         """The client of the batch's group."""
         return cast("Client", self._group._stream.client)
 
+    @shielded
     def commit(self, timeout: float = 10) -> None:
         """Mark the records as processed. Does nothing if the batch is already committed.
 
@@ -78,11 +80,15 @@ class Group(BaseGroup):
         super()._reset()
         self._lock = threading.RLock()
         self._is_running = False
+        self._unseen: Batch | None = None  # was handed out, but a signal handler raised before the caller had it
         self._watcher_stop: threading.Event | None = None
 
+    @shielded
     def _run(self, steps: Steps[T], deadline: float = math.inf) -> T:
         """Carry out a recipe of the member."""
         with self._lock:
+            if self._is_running:
+                raise reentered("using this consumer group")
             self._is_running = True
             try:
                 return run(self._stream.client.kv, steps, deadline)
@@ -92,11 +98,16 @@ class Group(BaseGroup):
     def __iter__(self) -> Self:
         return self
 
+    def _put_back(self, batch: Batch) -> None:
+        self._unseen = batch
+
+    @shielded_with_undo(_put_back)
     def __next__(self) -> Batch:
         if (batch := self._next(math.inf)) is None:
             raise StopIteration
         return batch
 
+    @shielded_with_undo(_put_back)
     def next(self, timeout: float | None = None) -> Batch:
         """Return the next batch, waiting at most `timeout` seconds (None: no limit; 0: only what is there).
 
@@ -109,6 +120,10 @@ class Group(BaseGroup):
 
     def _next(self, timeout: float) -> Batch | None:
         member = self._own_member()
+        unseen = self._unseen
+        self._unseen = None
+        if unseen is not None and member.is_outstanding(unseen._delivery) and not self._is_stopped():
+            return unseen
         delivery = self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
         if delivery is None:
             self.close()
@@ -157,6 +172,7 @@ class Group(BaseGroup):
         """Leave the group, so that other members get this one's partitions at once. Commits nothing. Idempotent."""
         self._close(None)
 
+    @shielded
     def _close(self, error: BaseException | None) -> None:
         member = self._own_member()
         self.stop()
@@ -172,6 +188,7 @@ class Group(BaseGroup):
         self._run(self._reopen())
         return self
 
+    @shielded
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

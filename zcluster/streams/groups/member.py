@@ -212,6 +212,10 @@ class Member:
                     raise Timeout(f"no batch of {self._keys} arrived within {timeout:g} s; the group is still open")
         return None
 
+    def is_outstanding(self, delivery: Delivery) -> bool:
+        """Return whether this is the latest batch, and the member still holds its partition."""
+        return delivery is self._outstanding and not self._has_moved and self._holds(delivery.partition)
+
     def _pause_before(self, error: Error, deadline: float) -> Steps[None]:
         """Slow down a consumer that logs each error and asks again at once."""
         self._errors += 1

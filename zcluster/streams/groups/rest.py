@@ -10,14 +10,13 @@ flags, so none is lost. An error is a notice too: the member's next request rais
 
 from __future__ import annotations
 
-import queue
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.watch import Feed, Reader
+from zcluster.client.shield import Doorbell
 
 
 class Bell(ABC):
@@ -32,26 +31,15 @@ class Bell(ABC):
         """Forget the earlier rings."""
 
 
-class ThreadBell(Bell):
-    """The bell of a thread. `SimpleQueue.put` is reentrant, whereas `Event.set` takes a lock."""
-
-    def __init__(self) -> None:
-        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()
+class ThreadBell(Doorbell, Bell):
+    """The bell of a thread."""
 
     @property
     def has_rung(self) -> bool:
-        return not self._rings.empty()
+        return self.is_set()
 
     def ring(self) -> None:
-        self._rings.put(None)
-
-    def clear(self) -> None:
-        while self.has_rung:
-            self._rings.get()
-
-    def wait(self, seconds: float) -> None:
-        with suppress(queue.Empty):
-            self._rings.get(timeout=seconds)
+        self.set()
 
 
 class _FirstChange(Reader):

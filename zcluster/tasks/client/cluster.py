@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Closed, Error
 from zcluster.tasks.client.backend import MapRequest
@@ -70,6 +71,7 @@ class ClusterTaskBackend:
     def sibling(self, program: Program | None) -> ClusterTaskBackend:
         return ClusterTaskBackend(self.spec, program)
 
+    @shielded
     def open(self) -> Link:
         """Return this process's connection, and open it if necessary. Raises: Closed."""
         if self._closed:
@@ -90,9 +92,11 @@ class ClusterTaskBackend:
         """Return whether all further tasks will be refused, for example after a failed initializer."""
         return self.link is not None and self.link.refused is not None
 
+    @shielded
     def warm_up(self) -> None:
         self.open().announce(self._program.definition())
 
+    @shielded
     def submit(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
     ) -> ClusterFuture[T]:
@@ -101,7 +105,7 @@ class ClusterTaskBackend:
             link = self.open()
         if kwargs:
             flags |= KEYWORDS
-        if link.files.lent:
+        if link.files.lent and not link.channel.is_entered():
             wait_for_memory(link, link.is_loaded)
         prepared, buffers = self._program.prepare(function, options), None
         kept: object = function
@@ -113,6 +117,9 @@ class ClusterTaskBackend:
             kept = (function, args, kwargs) if buffers is None else None  # do not keep large data twice
         future: ClusterFuture[T] = ClusterFuture(link, prepared, data, buffers, flags)
         future.backend, future.arguments = self, kept
+        if link.channel.is_entered():  # a finalizer makes this call
+            link.channel.after(self._put_postponed, link, future, inputs)
+            return future
         if link.sender.room <= 0:
             link.wait_for_room()
         if inputs:
@@ -122,6 +129,17 @@ class ClusterTaskBackend:
             link.put(future)
         return future
 
+    def _put_postponed(self, link: Link, future: ClusterFuture[Any], inputs: Futures | None) -> None:
+        try:
+            if inputs:
+                put_dependant(link, self._program, future, inputs)
+            else:
+                link.put(future)
+        except Error as error:
+            with link.channel.lock:
+                future.settle_error(error)
+                link.channel.kick(recheck=True)
+
     def submit_together(
         self, function: Callable[..., T], arguments: Iterable[tuple[Any, ...]], options: Options, flags: int
     ) -> Iterator[ClusterFuture[T]]:
@@ -130,7 +148,7 @@ class ClusterTaskBackend:
         try:
             for args in arguments:
                 data = dump_atoms(args)
-                if data is None or link.sender.room <= 0:
+                if data is None or link.sender.room <= 0 or link.channel.is_entered():
                     link.flush()
                     yield self.submit(function, args, {}, options, flags)
                     continue
@@ -141,6 +159,7 @@ class ClusterTaskBackend:
         finally:
             link.flush()
 
+    @shielded
     def failed_future(self, error: Exception) -> ClusterFuture[Any]:
         future: ClusterFuture[Any] = ClusterFuture(self.open(), NOT_PREPARED, b"", None, 0)
         future.settle_error(error)
@@ -151,12 +170,14 @@ class ClusterTaskBackend:
         running.backend = self
         return running
 
+    @shielded
     def scatter(self, value: object) -> Any:
         return self._program.scatter(value)
 
+    @shielded
     def cancel(self, running: bool) -> None:
         link = self._live_link()
-        if link is None:
+        if link is None or link.channel.postpones(self.cancel, running):
             return
         with link.channel.lock:
             pending = [*link.calls.values(), *link.waiting.calls]
@@ -164,6 +185,7 @@ class ClusterTaskBackend:
                 owner.cancel()
         cancel_calls(link, pending, running)
 
+    @shielded
     def finish(self) -> None:
         """Wait for all tasks, and for the callbacks of their futures."""
         link = self._live_link()
@@ -172,6 +194,7 @@ class ClusterTaskBackend:
         link.flush()
         link.session.wait(lambda: link.is_idle() and link.callbacks.done())  # without a router, no result will come
 
+    @shielded
     def close(self, graceful: bool = False) -> None:
         self._closed = True
         if self.link is not None:

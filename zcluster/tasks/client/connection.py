@@ -27,6 +27,7 @@ from typing import Final
 from zcluster import errors
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client import channel as channels
+from zcluster.client.shield import shielded
 from zcluster.config import CLIENT, ClusterSpec
 from zcluster.errors import Closed, Error
 from zcluster.tasks import protocol as p
@@ -58,6 +59,7 @@ class Link:
         on_output: receives the output of tasks, without the lock, before any result that came with it or after it.
     """
 
+    @shielded
     def __init__(self, spec: ClusterSpec, is_forked: bool = False) -> None:
         self.id = random.SystemRandom().getrandbits(62) + 1
         self.forks = liveness.forks
@@ -101,6 +103,7 @@ class Link:
         return self.session.refused
 
     # -- submitting; these methods take the lock ----------------------------------------------------------------------
+    @shielded
     def put(self, call: Call, gather: bool = False) -> None:
         """Number a call and submit it. Never blocks (see `wait_for_room`).
 
@@ -117,6 +120,7 @@ class Link:
             self.calls[number] = call
             self.sender.put(call, gather)
 
+    @shielded
     def flush(self) -> None:
         """Send the calls that were gathered."""
         self.sender.flush()
@@ -129,11 +133,13 @@ class Link:
         """Return whether so much data is in flight that further tasks should wait."""
         return self.files.is_much(len(self.calls), self.sender.workers) and self.session.refused is None
 
+    @shielded
     def announce(self, program: p.Definition) -> None:
         """See `Sender.announce`."""
         with self.channel.lock:
             self.sender.announce(program)
 
+    @shielded
     def own_files(self) -> ClientFiles:
         """Return `files`, with its directory made even if no router has answered yet."""
         with self.channel.lock:
@@ -142,6 +148,7 @@ class Link:
         return self.files
 
     # -- calls that wait for their inputs -----------------------------------------------------------------------------
+    @shielded
     def hold(self, dependant: Dependant, call: Call, has_foreign_input: bool) -> None:
         """Keep a call until `release`. Needs no lock, and never blocks."""
         with self.channel.lock:
@@ -150,6 +157,7 @@ class Link:
             self.waiting.add(call, dependant, has_foreign_input)
             self.session.watch(is_submitted=False)
 
+    @shielded
     def release(self, dependant: Dependant, later: bool) -> None:
         """Submit a call that has all its inputs, or fail one whose input has failed. Needs no lock.
 
@@ -314,17 +322,20 @@ class Link:
         self.fail_all(self.session.refused)
 
     # -- taking tasks back --------------------------------------------------------------------------------------------
+    @shielded
     def reclaim(self, call: Call, then: Callable[[Call], None]) -> None:
         """Take a task back from the router unless it has started. If that works, call `then(call)` with the lock."""
         with self.channel.lock:
             self.cancellations.reclaim(call, then)
 
+    @shielded
     def drop(self, call: Call) -> None:
         """Take back a task that has no waiter any more, unless it has started. It is not settled."""
         with self.channel.lock:
             if not self.waiting.remove(call):
                 self.cancellations.reclaim(call, lambda _: None)
 
+    @shielded
     def cancel(self, calls: Iterable[Call], timeout_s: float, running: bool = False) -> list[Call]:
         """Take back tasks that have not started, and return them. The link does not settle those.
 
@@ -352,9 +363,10 @@ class Link:
             call.settle_error(error)
         self.channel.kick(recheck=True)
 
+    @shielded
     def program_to_retire(self) -> bytes | None:
         """Return the key of the program, once, if its runners can be ended in order now; see `retirement`."""
-        if self.closed or self.forks != liveness.forks:
+        if self.closed or self.forks != liveness.forks or self.channel.is_entered():
             return None
         with self.channel.lock:
             retires, self.session.may_retire = self.session.may_retire, False
@@ -365,14 +377,16 @@ class Link:
         """Return whether no call is unfinished. Safe without the lock."""
         return not self.waiting.calls and not self.calls
 
+    @shielded
     def send(self, message: bytes) -> bool:
         """Send a message of one frame to the router. Return False if there is no connection."""
         with self.channel.lock:
             return self.sender.disconnected_at is None and self.sender.send_frame(message)
 
+    @shielded
     def close(self) -> None:
         """Close the link, and fail unfinished calls with Closed. Idempotent; does nothing in a forked child."""
-        if self.closed or self.forks != liveness.forks:
+        if self.closed or self.forks != liveness.forks or self.channel.postpones(self.close):
             return
         with self.channel.lock:
             self.closed = True

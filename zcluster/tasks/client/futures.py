@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from zcluster.base.types import NEVER, Nanoseconds
+from zcluster.client.shield import interruptible, shielded
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
@@ -127,11 +128,14 @@ class ClusterFuture(TaskFuture[T]):
         return future_form("finished", "", f"returned {type(self._result).__name__}", None)
 
 
+@shielded
 def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> None:
     """Cancel the calls that have not started, or with `running` all of them.
 
     The callbacks of calls that had not started run in this thread, before the function returns.
     """
+    if link.channel.postpones(cancel_calls, link, calls, running):
+        return
     taken_back = link.cancel(calls, CANCEL_WAIT_S, running)
     if taken_back:
         callbacks: list[Callable[[], object]] = []
@@ -182,6 +186,7 @@ def gather(futures: Iterable[Future[T]]) -> list[T]:
 RECLAIM_INTERVAL_S: Final = 0.5
 
 
+@shielded
 def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
     """Block until the call is done or `timeout_s` has passed, and return whether it is done. Raises: Closed."""
     if link.forks != liveness.forks:
@@ -262,6 +267,7 @@ def _may_block_workers(link: Link) -> bool:
     return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
+@shielded
 def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
     """Block while unfinished calls hold too much data. Raises: Closed; Timeout, if there is no router."""
     while is_loaded():
@@ -298,7 +304,8 @@ def _run_here(link: Link, call: Call) -> None:
     """Run a reclaimed task in this thread as a worker would, and settle it."""
     from zcluster.tasks.worker import nested  # only tasks need it
 
-    outcome = nested.run(link.spec, TaskId(link.id, call.number), call.prepared, call.payload, call.buffers, call.flags)
+    task_id = TaskId(link.id, call.number)
+    outcome = interruptible(nested.run, link.spec, task_id, call.prepared, call.payload, call.buffers, call.flags)
     with link.channel.lock:
         call.settle(*outcome)
         link.channel.kick(recheck=True)

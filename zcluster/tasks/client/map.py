@@ -18,6 +18,7 @@ from itertools import chain, repeat
 from typing import Any, Final, cast
 
 from zcluster.base.types import MS
+from zcluster.client.shield import interruptible, noting_handlers, shielded, witness
 from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
@@ -221,6 +222,7 @@ class Map:
             each = max(each, min(int(AHEAD_NS / chunk_ns), CHUNKS_PER_WORKER_MAX))
         return each * self._link.sender.workers
 
+    @shielded
     def pump(self) -> None:
         """Submit chunks up to the target. Wait until half have returned, so that many chunks share a message."""
         target = self._in_flight_target()
@@ -241,7 +243,13 @@ class Map:
 
     def _read(self, size: int) -> None:
         """Submit up to `size` items. The input is exhausted when it yields none; its exception is raised later."""
-        items = self.chunker.read(size)
+        if self._eager:
+            items = self.chunker.read(size)
+        else:  # the user's iterator may block
+            with noting_handlers():
+                items = interruptible(self.chunker.read, size)
+                if witness.raised is not None:
+                    raise witness.raised
         if not items:
             self._exhausted = True
             return
@@ -322,6 +330,7 @@ class Map:
             raise self.chunker.failure
         return None
 
+    @shielded
     def take(self) -> tuple[list[Any], BaseException | None]:
         """Remove the next chunk, which must be done. Return its results before the first failure, and that failure."""
         chunk = self._chunks.popleft()
@@ -341,9 +350,12 @@ class Map:
         if not self._exhausted:
             self._exhausted, self._failure = True, CancelledError()
 
+    @shielded
     def end(self, running: bool = False) -> None:
         """Cancel the remaining chunks. With `running`, also stop those that have started."""
         self._exhausted = True
+        if self._chunks and self._link.channel.postpones(self.end, running):  # the collector closes a dropped map
+            return
         if running and self._chunks and not self._link.closed:
             calls = [part for chunk in self._chunks for part in chunk.parts or (chunk,)]
             self._chunks.clear()

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 
 from zcluster.client.channel import Channel
+from zcluster.client.shield import interruptible, suppress_own_errors
 from zcluster.tasks import protocol as p
 
 ShowOutput = Callable[[str, int, bytes], None]
@@ -67,8 +67,8 @@ class OutputQueue:
             shown = False
             try:
                 for output in update.output:
-                    with suppress(Exception):  # a failure to print must not lose the results
-                        self._show(output.worker, output.stream, output.lines)
+                    with suppress_own_errors():  # a failure to print must not lose the results
+                        interruptible(self._show, output.worker, output.stream, output.lines)
                 shown = True
             finally:
                 with channel.lock:

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
+from zcluster.client.shield import interruptible, shielded
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import reduce_future
@@ -41,7 +42,7 @@ FINISHED: Final = "FINISHED"
 _CANCELLED_STATES: Final = frozenset({"CANCELLED", CANCELLED})
 _DONE_STATES: Final = _CANCELLED_STATES | {FINISHED}
 
-_state_lock = threading.Lock()
+_state_lock = threading.RLock()  # a finalizer may ask for a result
 liveness.after_fork(_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
@@ -87,6 +88,7 @@ class TaskFuture(Future[T]):
         return reduce_future(self)
 
     @property
+    @shielded
     def _condition(self) -> threading.Condition:  # type: ignore[override]
         condition = self._made_condition
         if condition is None:
@@ -132,6 +134,15 @@ class TaskFuture(Future[T]):
             self.is_unwanted = True
             self.on_unwanted()
         return False
+
+    @shielded
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        """Call `fn(future)` when the future is done, or at once if it is."""
+        with self._condition:
+            if not self.done():
+                super().add_done_callback(fn)
+                return
+        interruptible(super().add_done_callback, fn)
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
@@ -211,6 +222,7 @@ class TaskFuture(Future[T]):
             self._decode()
         return self._exception
 
+    @shielded
     def _decode(self) -> None:
         encoded = self._outcome
         if encoded is not None:

@@ -32,6 +32,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zcluster.client.shield import reentered, shielded
 from zcluster.errors import Unpicklable
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
@@ -164,6 +165,7 @@ class Program:
         self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
     @classmethod
+    @shielded
     def current(cls) -> Program:
         """Return the default program of this process."""
         if Program._current is None:
@@ -215,6 +217,12 @@ class Program:
             and (not cached.big or self._big_unchanged(cached.big))
         ):
             return cached.prepared
+        return self._prepare_locked(function, options)
+
+    @shielded
+    def _prepare_locked(self, function: Callable[..., Any], options: Options) -> PreparedCall:
+        if _lock._is_owned():  # type: ignore[attr-defined]
+            raise reentered("submitting a task")
         with _lock:
             return self._prepare(function, options)
 
@@ -301,6 +309,7 @@ class Program:
         except Exception as error:
             raise Unpicklable(f"the result of a future among the arguments cannot be sent: {error}") from error
 
+    @shielded
     def scatter(self, value: Any, name: str = "") -> Any:
         """Return a `Scattered` handle for a value that is sent only once to each runner. Raises: Unpicklable."""
         with _lock:
@@ -504,6 +513,7 @@ class Program:
         return context
 
     # -- arguments that refer to the program ---------------------------------------------------------------------------
+    @shielded
     def _widen(
         self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool = False
     ) -> PreparedCall:
@@ -547,6 +557,7 @@ class Program:
             self._cached.clear()
 
     # -- definitions that every context has ----------------------------------------------------------------------------
+    @shielded
     def definition(self) -> Definition:
         """Return the definition from which runners are started, for a pool that is being opened.
 

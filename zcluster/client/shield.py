@@ -1,0 +1,352 @@
+"""Signal handlers wait while a thread is inside the client, and run where a call sleeps or when it returns.
+
+Python runs a signal handler between any two instructions of the main thread: for example between receiving a message
+and recording it. A handler that raised there, or that called the client, would meet half-changed state.
+
+    @shielded            handlers are deferred during this function, and run when the outermost one returns
+    interruptible        handlers run at once during this call, as in any other code: for sleeps and for users' code
+    sleep_until_signal   a signal ends this call with `SignalArrived`, so that the caller can prepare for the handler
+
+The innermost of these three on the thread's stack decides. Nothing is counted, so no exception can leave a shield shut,
+and each greenlet has shields of its own.
+
+Looking for new handlers at each call would cost a tenth of a task's round trip. Instead, the first shielded call wraps
+each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in the module `_signal`. From then on
+`signal.signal` wraps a new handler, and both functions return the program's own.
+
+A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` looks its functions up here at each call
+import ctypes
+import enum
+import functools
+import os
+import queue
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+
+from zcluster.errors import Conflict
+
+P = ParamSpec("P")
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+SignalHandler = Callable[[int, FrameType | None], Any]
+
+IMPATIENT_S: Final = 1.0
+"""A second Ctrl-C is not deferred if the first has waited this long, as behind a `__reduce__` that never returns."""
+
+_set_handler: Final = _signal.signal
+_get_handler: Final = _signal.getsignal
+
+
+class SignalArrived(BaseException):
+    """Ends `sleep_until_signal`. The caller must then call `run_deferred`."""
+
+
+class _Place(enum.Enum):
+    """Where a thread is when a signal arrives."""
+
+    OPEN = enum.auto()
+    SHIELDED = enum.auto()
+    ASLEEP = enum.auto()
+
+
+class _Arrival(NamedTuple):
+    """A signal whose handler has been deferred."""
+
+    handler: SignalHandler
+    frame: FrameType | None
+    arrived_at: float
+
+
+class _Witness(threading.local):
+    """Notes the exceptions of signal handlers, for a caller that runs users' code, which may catch them.
+
+    Attributes:
+        is_watching: The caller wants the exceptions noted.
+        raised: The latest exception that a handler has raised meanwhile.
+        handlers_running: The number of handlers that have begun and not ended.
+    """
+
+    is_watching = False
+    raised: BaseException | None = None
+    handlers_running = 0
+
+
+witness: Final = _Witness()
+_deferred: Final[dict[tuple[int, int], _Arrival]] = {}
+"""The waiting signals by (thread, signal number). Only under gevent can there be several threads."""
+_is_installed = False
+
+os.register_at_fork(after_in_child=_deferred.clear)
+
+
+# -- marking code -----------------------------------------------------------------------------------------------------
+def shielded(function: F) -> F:
+    """Make signal handlers wait while `function` runs. It may block only in `interruptible` or `Channel.wait`."""
+
+    @functools.wraps(function)
+    def shield(*shielded_args: Any, **kwargs: Any) -> Any:
+        if not _is_installed:
+            _install()
+        try:
+            return function(*shielded_args, **kwargs)
+        finally:
+            del shielded_args  # this ends the shield; see `_place_of`
+            if _deferred and _place_of(sys._getframe()) is _Place.OPEN:
+                run_deferred()
+
+    return cast("F", shield)
+
+
+def shielded_with_undo(undo: Callable[[Any, Any], object]) -> Callable[[F], F]:
+    """Like `shielded`, for a method whose result must not be lost, such as a lock or the next item of an iterator.
+
+    Args:
+        undo: Called with the object and the result, if a deferred handler raises after the method has returned.
+    """
+    shielded_undo = shielded(undo)
+
+    def decorate(method: F) -> F:
+        @shielded
+        def keep_result(results: list[Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+            results.append(method(*args, **kwargs))
+            return results[0]
+
+        @functools.wraps(method)
+        def shield(*args: Any, **kwargs: Any) -> Any:
+            results: list[Any] = []
+            try:
+                return keep_result(results, args, kwargs)
+            except BaseException:
+                if results:
+                    shielded_undo(args[0], results[0])
+                raise
+
+        return cast("F", shield)
+
+    return decorate
+
+
+def interruptible(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call `function` with signal handlers running at once, beginning with those that have been deferred."""
+    if _deferred:
+        run_deferred()
+    return function(*args, **kwargs)
+
+
+def sleep_until_signal(sleep: Callable[..., T], *args: Any) -> T:
+    """Call `sleep`, whose result must be harmless to lose.
+
+    Raises:
+        SignalArrived: A handler has been deferred, before the call or during it.
+    """
+    if _deferred and _waiting_signals():
+        raise SignalArrived
+    return sleep(*args)
+
+
+def run_deferred() -> None:
+    """Run the handlers that this thread has deferred. One that raises does not hold back the others."""
+    for key in _waiting_signals():
+        arrival = _deferred.pop(key, None)
+        if arrival is None:  # a client call of an earlier handler has run it
+            continue
+        try:
+            _run_handler(arrival.handler, key[1], arrival.frame)
+        except BaseException:
+            run_deferred()
+            raise
+
+
+@contextmanager
+def suppress_own_errors() -> Iterator[None]:
+    """Like `suppress(Exception)`, but raise what a signal handler has raised during the block."""
+    with noting_handlers():
+        with suppress(Exception):
+            yield
+        if witness.raised is not None:
+            raise witness.raised
+
+
+@contextmanager
+def noting_handlers() -> Iterator[None]:
+    """Keep in `witness.raised` what a signal handler raises during the block. For shielded code."""
+    was_watching = witness.is_watching
+    earlier = witness.raised
+    witness.is_watching = True
+    witness.raised = None
+    try:
+        yield
+    finally:
+        witness.is_watching = was_watching
+        if earlier is not None or not was_watching:
+            witness.raised = earlier
+
+
+def reentered(what: str) -> Conflict:
+    """Return the error for a call that cannot be served, because its thread is in the middle of another call."""
+    return Conflict(
+        f"{what} is not possible here, because this thread was interrupted in the middle of another zcluster call, "
+        "by a finalizer (`__del__`), a signal handler or a log handler. Nothing was changed. Set a flag there and "
+        "make the call afterwards, or make it on another thread"
+    )
+
+
+class Doorbell:
+    """An event for one sleeper. Unlike `threading.Event` it has no lock that a signal handler could find taken.
+
+    The sleeper calls `clear`, checks its condition, and then calls `wait`. An interrupted wait therefore loses nothing.
+    """
+
+    __slots__ = ("_rings",)
+
+    def __init__(self) -> None:
+        self._rings: queue.SimpleQueue[None] = queue.SimpleQueue()  # looked up now: gevent may have replaced it
+
+    def is_set(self) -> bool:
+        return not self._rings.empty()
+
+    def set(self) -> None:
+        """End the current or the next wait. For any thread."""
+        self._rings.put(None)
+
+    def clear(self) -> None:
+        with suppress(queue.Empty):
+            while self.is_set():
+                self._rings.get_nowait()
+
+    def wait(self, seconds: float | None = None) -> bool:
+        """Return whether the bell has rung within `seconds`."""
+        try:
+            self._rings.get(timeout=seconds)
+        except queue.Empty:
+            return False
+        return True
+
+
+_SHIELD_CODE: Final = shielded(reentered).__code__
+_OPEN_CODES: Final = (interruptible.__code__, run_deferred.__code__)
+
+
+def _place_of(frame: FrameType | None) -> _Place:
+    while frame is not None:
+        code = frame.f_code
+        if code is _SHIELD_CODE and "shielded_args" in frame.f_locals:
+            return _Place.SHIELDED
+        if code is sleep_until_signal.__code__:
+            return _Place.ASLEEP
+        if code in _OPEN_CODES:
+            return _Place.OPEN
+        frame = frame.f_back
+    return _Place.OPEN
+
+
+def _waiting_signals() -> list[tuple[int, int]]:
+    thread = threading.get_ident()
+    return [key for key in list(_deferred) if key[0] == thread]
+
+
+# -- wrapping handlers ------------------------------------------------------------------------------------------------
+class _Deferring:
+    """Stands in for one of the program's signal handlers."""
+
+    __slots__ = ("handler",)
+
+    def __init__(self, handler: SignalHandler) -> None:
+        self.handler = handler
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        place = _place_of(sys._getframe().f_back)
+        key = (threading.get_ident(), number)
+        now = time.monotonic()
+        earlier = _deferred.get(key)
+        is_impatient = number == _signal.SIGINT and earlier is not None and now - earlier.arrived_at >= IMPATIENT_S
+        if place is _Place.OPEN or is_impatient:
+            _deferred.pop(key, None)
+            try:
+                _run_handler(self.handler, number, frame)
+            except BaseException as error:
+                _hide_this_frame(error)
+                raise
+            return
+        if earlier is None:  # as in the kernel, a signal that is waiting absorbs further ones
+            _deferred[key] = _Arrival(self.handler, frame, now)
+        if place is _Place.ASLEEP:
+            raise SignalArrived
+
+
+def _run_handler(handler: SignalHandler, number: int, frame: FrameType | None) -> None:
+    handlers_running = witness.handlers_running
+    try:
+        witness.handlers_running = handlers_running + 1
+        handler(number, frame)
+    except BaseException as error:
+        if witness.is_watching:
+            witness.raised = error
+        _hide_this_frame(error)
+        raise
+    finally:
+        witness.handlers_running = handlers_running
+
+
+def _hide_this_frame(error: BaseException) -> None:
+    """Remove the catching frame from a traceback, so that a Ctrl-C in the program's own code shows no trace of ours."""
+    if error.__traceback__ is not None:
+        error.__traceback__ = error.__traceback__.tb_next
+
+
+def _unwrapped(handler: Any) -> Any:
+    if type(handler) is _Deferring:
+        return handler.handler
+    return handler
+
+
+def _signal_wrapping(number: int, handler: Any, /) -> Any:
+    """Do `_signal.signal`, with a `_Deferring` around a Python handler."""
+    if callable(handler):
+        handler = _Deferring(_unwrapped(handler))
+    return _unwrapped(_set_handler(number, handler))
+
+
+def _getsignal_unwrapping(number: int, /) -> Any:
+    """Do `_signal.getsignal`, and return the program's own handler."""
+    return _unwrapped(_get_handler(number))
+
+
+def _install() -> None:
+    """Wrap all present and future handlers. Only the main thread can; it may be interrupted, and then starts again."""
+    global _is_installed
+    if threading.get_ident() != threading.main_thread().ident:
+        return
+    _signal.getsignal = _getsignal_unwrapping
+    _signal.signal = _signal_wrapping
+    for number in sorted(_signal.valid_signals()):
+        handler = _get_handler(number)
+        if callable(handler) and type(handler) is not _Deferring:
+            _wrap_in_place(number, handler)
+    _is_installed = True
+
+
+def _wrap_in_place(number: int, handler: SignalHandler) -> None:
+    """Wrap a handler, and keep the kernel's settings: the effect of `siginterrupt`, or the handler of a C library."""
+    sigaction = ctypes.PyDLL(None).sigaction
+    action = (ctypes.c_uint64 * 32)()  # room for a `struct sigaction`
+    sigaction(number, None, action)
+    try:
+        _set_handler(number, _Deferring(handler))
+    except ValueError as error:
+        # Python refuses in a subinterpreter, or on a thread that only `threading` takes for the main one. No handler
+        # runs there. A handler's own ValueError has a deeper traceback.
+        if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
+            raise
+    finally:
+        sigaction(number, action, None)
