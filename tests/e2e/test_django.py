@@ -44,7 +44,8 @@ def test_scenarios_of_the_project(tmp_path: Path) -> None:
 
 
 def test_guide_shows_code_that_is_tested() -> None:
-    sources = [path.read_text() for place in (PROJECT, ROOT / "examples" / "web") for path in place.rglob("*.py")]
+    places = (PROJECT, ROOT / "examples" / "web", ROOT / "tests" / "libraries")
+    sources = [path.read_text() for place in places for path in place.rglob("*.py")]
     for block in re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "web.md").read_text(), re.DOTALL):
         for part in block.strip().split("\n\n\n"):
             assert any(part in source for source in sources), part

@@ -20,6 +20,7 @@ import msgspec
 from zcluster.apps.contents import find_declarations
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
+from zcluster.databases.connections import connection_care
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
 from zcluster.jobs import event_loop, host, stacks
 from zcluster.platform import peers
@@ -115,7 +116,7 @@ class MemberLoop:
                     self._tell(Note("idle"))
                     batch = group.next()
                 if not self._leaving.is_set():
-                    with self._attempt(batch):
+                    with connection_care(is_async=False), self._attempt(batch):
                         _check_result(self._function, self._function(batch))
                         while self._should_commit(batch):
                             with self._outlasting_outage(batch):
@@ -133,7 +134,7 @@ class MemberLoop:
                     self._tell(Note("idle"))
                     batch = await group.next()
                 if not self._leaving.is_set():
-                    with self._attempt(batch):
+                    with connection_care(is_async=True), self._attempt(batch):
                         await self._function(batch)
                         while self._should_commit(batch):
                             with self._outlasting_outage(batch):

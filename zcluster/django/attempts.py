@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
-from django.db import close_old_connections, reset_queries
+from django.db import reset_queries
 from django.tasks import Task, TaskContext, TaskResultStatus
 from django.tasks.base import TaskError
 from django.tasks.signals import task_finished, task_started
@@ -38,10 +38,11 @@ from zcluster.jobs.logs import stored_exception
 from zcluster.jobs.records import INLINE_BYTES_MAX
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.transitions import Raised, is_final
+from zcluster.jobs.uncommitted import WaitInTransaction
 from zcluster.jobs.values import PLAIN
 from zcluster.tasks import interrupt
 
-STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied)))
+STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied, WaitInTransaction)))
 """A final failure with one of these is announced by `announce_stop` alone, even if the task itself has raised it."""
 
 
@@ -59,7 +60,7 @@ def run_task(task: Task, spec: JobSpec, args: object, kwargs: object) -> Any:
 
 
 async def run_async_task(task: Task, spec: JobSpec, args: object, kwargs: object) -> Any:
-    """Await a task on the process's own event loop. Signals and connections belong to the ORM's thread."""
+    """Await a task on the process's own event loop. Signals belong to the ORM's thread."""
     attempt = Attempt(task, spec, args, kwargs)
     with _own_locale():
         await sync_to_async(attempt.start)()
@@ -84,8 +85,6 @@ def _own_locale() -> Iterator[None]:
 
 class Attempt:
     """Sends the signals of the current job. The error of a receiver is logged, and does not change the outcome.
-
-    Broken and expired database connections are dropped at both ends, as Django does for a request.
 
     Attributes:
         args: the positional arguments of the task's function, with the context if it takes one.
@@ -112,7 +111,6 @@ class Attempt:
 
     def start(self) -> None:
         reset_queries()
-        close_old_connections()
         task_started.send_robust(self._sender, task_result=self.result)
 
     def storable(self, value: object) -> Any:
@@ -150,16 +148,12 @@ class Attempt:
     def _finish(self, announce: bool) -> None:
         if announce:
             task_finished.send_robust(self._sender, task_result=self.result)
-        close_old_connections()
 
 
 def announce_stop(task: Task, info: JobInfo) -> None:
     """Send `task_finished` for a job that has failed for good with one of the STOPS."""
     result = result_of(task, info)
-    close_old_connections()
     try:
         raise stored_exception(info.error, info.error_type, info.traceback)
     except Exception:
         task_finished.send_robust(type(result.task.get_backend()), task_result=result)
-    finally:
-        close_old_connections()

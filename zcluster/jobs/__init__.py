@@ -17,7 +17,7 @@ Read in this order:
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
-    journal       a run's reads and fenced writes
+    journal       a run's reads and fenced writes; `uncommitted` holds back steps until their SQL transaction commits
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging
                   and cancelling many jobs) and `controls` (pauses and stored schedules)
 

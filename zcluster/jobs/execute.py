@@ -22,6 +22,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.base.types import SECOND
+from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
 from zcluster.jobs import event_loop, hooks, logs, rate, records, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
@@ -185,7 +186,7 @@ class JobTask:
             run = Run(journal)
             token = current.set(run)
             try:
-                with logs.error_scope(journal):
+                with logs.error_scope(journal), connection_care(is_async=self.is_async):
                     return self._attempt(journal, run, arguments)
             finally:
                 current.reset(token)
@@ -198,12 +199,13 @@ class JobTask:
     def _attempt(self, journal: Journal, run: Run, arguments: bytes) -> Report:
         forks, began = liveness.forks, time.monotonic_ns()
         try:
-            if self.is_async:
-                result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
-            elif self._around:
-                result = hooks.call_within(self._around, run, partial(self._call, arguments))
-            else:
-                result = self._call(arguments)
+            with run._uncommitted.checking():
+                if self.is_async:
+                    result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
+                elif self._around:
+                    result = hooks.call_within(self._around, run, partial(self._call, arguments))
+                else:
+                    result = self._call(arguments)
         except BaseException as error:
             return self._raised(journal, error, forks), time.monotonic_ns() - began
         return self._returned(journal, result, forks), time.monotonic_ns() - began
@@ -231,9 +233,10 @@ class JobTask:
                 return arguments, None
             run, forks, began, task = Run(journal), liveness.forks, time.monotonic_ns(), asyncio.current_task()
             current.set(run)
-            with logs.error_scope(journal):
+            with logs.error_scope(journal), connection_care(is_async=True):
                 try:
-                    result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
+                    with run._uncommitted.checking():
+                        result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
                 except BaseException as error:
                     if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                         raise

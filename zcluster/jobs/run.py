@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overl
 import msgspec
 
 from zcluster.base.types import SECOND
+from zcluster.databases.watching import watch_writes
 from zcluster.errors import (
     Conflict,
     InvalidInput,
@@ -39,6 +40,7 @@ from zcluster.jobs.records import Parent, QueueKeys, Wait
 from zcluster.jobs.request import NO_OPTIONS, template_of
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.transitions import Write, add_write
+from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
 
 if TYPE_CHECKING:
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
 
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
+    from zcluster.databases.writes import Block
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -89,6 +92,7 @@ class Run:
         self.function = journal.record.function
         self.attempt = journal.record.attempt
         self._journal = journal
+        self._uncommitted = UncommittedSteps(journal)
         self._used: set[str] = set()
         self._calls: dict[str, int] = {}  # name -> the calls of that step, or of that child's `result`, so far
 
@@ -137,7 +141,7 @@ class Run:
         """Call a function and store its result. Later runs of the job get that result without the call.
 
         A step that is cut short runs again. One that raises runs again when the job is retried. For an `async def`,
-        await the step.
+        await the step. A step that writes in an SQL transaction around it is stored when that transaction commits.
 
         Raises: the function's exception; WrongType or TooLarge, if its result cannot be stored.
         """
@@ -147,10 +151,10 @@ class Run:
         if inspect.iscoroutinefunction(function):
             result = self._await_step(name, stored, signature, partial(function, *args, **kwargs))
         else:
-            with self._attempting(name):
+            with self._attempting(name), watch_writes() as block:
                 result = function(*args, **kwargs) if stored is None else signature.decode_result(stored)
             if stored is None:
-                self._store_result(name, signature, result)
+                self._store_result(name, signature, result, block)
         typed: T = result
         return typed
 
@@ -161,10 +165,10 @@ class Run:
     async def _await_step(self, name: str, stored: bytes | None, signature: Signature, call: Callable[[], Any]) -> Any:
         import asyncio
 
-        with self._attempting(name):
+        with self._attempting(name), watch_writes() as block:
             result = await call() if stored is None else signature.decode_result(stored)
         if stored is None:
-            await asyncio.to_thread(self._store_result, name, signature, result)
+            await asyncio.to_thread(self._store_result, name, signature, result, block)
         return result
 
     def _encode_result(self, name: str, signature: Signature, result: object) -> bytes:
@@ -174,14 +178,14 @@ class Run:
             raise WrongType(f"{what} is a coroutine; pass the `async def` itself to the step, and await the step")
         return signature.result.encode(result, what)
 
-    def _store_result(self, name: str, signature: Signature, result: object) -> None:
+    def _store_result(self, name: str, signature: Signature, result: object, block: Block) -> None:
         try:
             value = self._encode_result(name, signature, result)
             self._journal.check_size(value, f"the result of step {name!r} has")
         except (WrongType, TooLarge) as error:
             self._journal.final_error = error
             raise
-        self._store(name, "step", value)
+        self._uncommitted.store(name, value, block)
 
     def sleep(self, name: str, seconds: options.Duration | datetime) -> Awaitable[None]:
         """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
@@ -305,6 +309,8 @@ class Run:
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._journal.check_going()
+        if self._uncommitted.forget_if_rolled_back(options.checked_name("the name of a step", name)):
+            self._used.discard(name)
         self._check_unused(name)
         stored = self._journal.steps.get(name)
         if stored is not None and stored.kind != kind:
@@ -367,6 +373,7 @@ class Run:
         if earlier is not None and (earlier.step, earlier.call) == (wait.step, wait.call) and duration is not None:
             duration, until = 0 if earlier.expired else duration, earlier.until or until
         if duration != 0:
+            self._uncommitted.note_wait()
             self._journal.end(Suspend(msgspec.structs.replace(wait, until=until)))
 
 

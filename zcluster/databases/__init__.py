@@ -1,0 +1,10 @@
+"""What zcluster knows of the SQL databases that a program uses through Django or SQLAlchemy. See docs/web.md.
+
+    connections        closing Django's broken and expired connections around each job, batch and call
+    watching           which uncommitted writes a block of code makes
+    django_writes      how those are seen in Django
+    sqlalchemy_writes  and in SQLAlchemy
+    writes             the records that the last three share
+
+Neither library is imported unless the program has imported it. `jobs.uncommitted` applies this to steps.
+"""

@@ -1,0 +1,104 @@
+"""Closing Django's broken and expired connections before and after a piece of work, as Django does for a request.
+
+A connection belongs to a thread. Blocking code uses those of its own thread, and all async code shares those of the one
+thread of `sync_to_async`. Work that overlaps on a thread may be using a connection, for example in `iterator()`. So a
+connection that has merely expired is closed only when no other work is in progress there.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any, Final
+
+LOGGER: Final = logging.getLogger("zcluster.databases")
+
+_NO_CARE: Final = nullcontext()
+
+
+class _Usage(threading.local):
+    """The number of pieces of work that are in progress on a thread."""
+
+    count = 0
+
+
+_usage: Final = _Usage()
+
+
+def uses_django() -> bool:
+    """Return whether the program has set up Django's database layer. Some libraries merely import it."""
+    return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
+def connection_care(*, is_async: bool) -> AbstractContextManager[None]:
+    """Return a context for one job, batch or call. It never waits for another thread.
+
+    Args:
+        is_async: the work runs on an event loop.
+    """
+    if not uses_django():
+        return _NO_CARE
+    return _caring(is_async)
+
+
+@contextmanager
+def _caring(is_async: bool) -> Iterator[None]:
+    from asgiref.sync import SyncToAsync
+
+    executor = SyncToAsync.single_thread_executor
+    uses_shared_thread = is_async or bool(executor._threads)  # a blocking function may call `asyncio.run`
+
+    def on_each_thread(action: Callable[[], None]) -> None:
+        if not is_async:
+            action()
+        if uses_shared_thread:
+            with suppress(RuntimeError):  # the interpreter is shutting down
+                executor.submit(action)  # the thread takes its calls in order, so the work's queries come later
+
+    on_each_thread(_begin)
+    try:
+        yield
+    finally:
+        on_each_thread(_end)
+
+
+def _begin() -> None:
+    _tend_connections()
+    _usage.count += 1
+
+
+def _end() -> None:
+    _usage.count -= 1
+    _tend_connections()
+
+
+def _tend_connections() -> None:
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True):
+        try:
+            if _usage.count:
+                _close_if_broken(connection)
+            elif connection.in_atomic_block:
+                LOGGER.warning("rolling back a transaction that was left open on the database %r", connection.alias)
+                del connections[connection.alias]  # Django refuses to connect again inside `atomic`
+                connection.close()
+            else:
+                connection.close_if_unusable_or_obsolete()
+        except Exception as error:
+            LOGGER.warning("cannot close the connection to the database %r: %s", connection.alias, error)
+
+
+def _close_if_broken(connection: Any) -> None:
+    if connection.connection is None or connection.in_atomic_block:
+        return
+    connection.health_check_done = False  # with CONN_HEALTH_CHECKS, the next query checks it first
+    if not connection.errors_occurred:
+        return
+    if connection.is_usable():
+        connection.errors_occurred = False
+    else:
+        connection.close()

@@ -1,0 +1,196 @@
+"""Records the writes that are made inside transactions of SQLAlchemy, by its blocking or its asyncio interface.
+
+A write is either a statement on a connection, or a change that a `Session` holds until it is flushed. The records lie
+in the `info` of their connection or session. They refer to transactions weakly, so that a connection that the program
+drops still returns to its pool.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any, Final
+
+from sqlalchemy import event, orm
+from sqlalchemy.engine import Engine
+from sqlalchemy.sql.expression import RollbackToSavepointClause, SavepointClause
+
+from zcluster.databases.writes import Block, Write, may_write, running_block
+
+_KEY: Final = "zcluster.writes"
+
+_sessions: Final[ContextVar[weakref.WeakKeyDictionary[Any, Block | None]]] = ContextVar("zcluster.databases.sessions")
+"""The sessions that the current job has used, each with the block that did so last."""
+
+Unflushed = dict[Any, dict[tuple[int, str], list[object]]]
+"""By session, and then by an object's id and a name: the values that are waiting for a flush."""
+
+
+def listen() -> None:
+    """Watch all engines and sessions. Calling it again does no harm."""
+    _add_listeners()
+    if _sessions.get(None) is None:
+        _sessions.set(weakref.WeakKeyDictionary())
+
+
+@cache
+def _add_listeners() -> None:
+    event.listen(Engine, "after_cursor_execute", _after_statement)
+    event.listen(orm.Session, "after_transaction_create", _note_session)
+    event.listen(orm.Session, "after_attach", _note_session)
+    event.listen(orm.Session, "after_commit", _after_session_commit)
+    event.listen(orm.Session, "after_soft_rollback", _after_session_rollback)
+
+
+# -- statements -------------------------------------------------------------------------------------------------------
+class ConnectionWrite(Write):
+    def __init__(self, transaction: Any) -> None:
+        super().__init__()
+        self.transaction = weakref.ref(transaction)
+        self.is_undone = False
+
+    def is_open(self) -> bool:
+        transaction = self.transaction()
+        return not (self.is_committed or self.is_undone or transaction is None) and transaction.is_active
+
+
+class History:
+    """The writes of a connection's transaction and the names of the savepoints between them, in order."""
+
+    def __init__(self, transaction: Any) -> None:
+        self.transaction = weakref.ref(transaction)
+        self.entries: list[ConnectionWrite | str] = []
+
+    def roll_back_to(self, savepoint: str) -> None:
+        """Undo the writes since a savepoint. One that is not listed is older than all of them."""
+        while self.entries and self.entries[-1] != savepoint:
+            entry = self.entries.pop()
+            if isinstance(entry, ConnectionWrite):
+                entry.is_undone = True
+
+
+def _after_statement(connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool) -> None:
+    transaction = connection.get_transaction()
+    if transaction is None:
+        return
+    history = connection.info.get(_KEY)
+    if history is not None and history.transaction() is not transaction:
+        del connection.info[_KEY]
+        history = None
+    clause = getattr(getattr(context, "compiled", None), "statement", None)
+    if isinstance(clause, SavepointClause):
+        if history is not None:
+            history.entries.append(clause.ident)
+    elif isinstance(clause, RollbackToSavepointClause):
+        if history is not None:
+            history.roll_back_to(clause.ident)
+    elif (block := running_block()) is not None:
+        _record(block, connection, history, statement)
+
+
+def _record(block: Block, connection: Any, history: History | None, statement: str) -> None:
+    if history is not None and history.entries and history.entries[-1] is block.last_write():
+        return
+    if _commits_each_statement(connection) or not may_write(statement):
+        return
+    transaction = connection.get_transaction()
+    if history is None:
+        history = connection.info[_KEY] = History(transaction)
+        _watch_commits(connection.dialect)
+    write = ConnectionWrite(transaction)
+    history.entries.append(write)
+    block.add(write)
+
+
+def _commits_each_statement(connection: Any) -> bool:
+    driver_says_so = getattr(connection.connection.dbapi_connection, "autocommit", None) is True
+    return driver_says_so or bool(connection._is_autocommit_isolation())
+
+
+def _watch_commits(dialect: Any) -> None:
+    """Wrap the methods that commit. The event `commit` of an engine comes too early: that commit may still fail."""
+    for name in ("do_commit", "do_commit_twophase"):
+        method = getattr(dialect, name)
+        if getattr(method, "func", None) is not _commit:
+            setattr(dialect, name, partial(_commit, method))
+
+
+def _commit(method: Callable[..., None], connection: Any, *args: Any, **kwargs: Any) -> None:
+    method(connection, *args, **kwargs)
+    info = getattr(connection, "info", None)
+    if not isinstance(info, dict) or _KEY not in info:  # the driver's own connection has no such dictionary
+        return
+    for entry in info.pop(_KEY).entries:
+        if isinstance(entry, ConnectionWrite) and entry.is_open():
+            entry.note_commit()
+
+
+# -- changes that wait for a flush ------------------------------------------------------------------------------------
+class SessionWrite(Write):
+    def __init__(self, session: Any) -> None:
+        super().__init__()
+        self.is_undone = False
+        self._root = weakref.ref(session.get_transaction())
+        self.transactions: weakref.WeakSet[Any] = weakref.WeakSet()
+        transaction = session.get_nested_transaction() or session.get_transaction()
+        while transaction is not None:
+            self.transactions.add(transaction)
+            transaction = transaction.parent
+
+    def is_open(self) -> bool:
+        root = self._root()
+        return not (self.is_committed or self.is_undone or root is None) and root.session.get_transaction() is root
+
+
+def _note_session(session: Any, *details: object) -> None:
+    sessions = _sessions.get(None)
+    if sessions is not None:
+        sessions[session] = running_block()
+
+
+def unflushed(block: Block) -> Unflushed:
+    """Return the changes that the current job's sessions hold, except those of blocks that run beside this one."""
+    sessions = [session for session, user in _sessions.get().copy().items() if not block.is_beside(user)]
+    return {session: _changes_of(session) for session in sessions if session.in_transaction()}
+
+
+def _changes_of(session: Any) -> dict[tuple[int, str], list[object]]:
+    changes: dict[tuple[int, str], list[object]] = {(id(each), "deleted"): [each] for each in session.deleted}
+    for instance in (*session.new, *session.dirty):
+        for name, value in vars(instance).items():
+            members = list(value) if isinstance(value, list | set) else []
+            changes[id(instance), f".{name}"] = [value, *members]
+    return changes
+
+
+def record_unflushed(block: Block, before: Unflushed) -> None:
+    """Add a write for each session that holds a change which is not among those from `before`."""
+    for session, changes in unflushed(block).items():
+        earlier = before.get(session, {})
+        if not all(_are_identical(values, earlier.get(key, [])) for key, values in changes.items()):
+            write = SessionWrite(session)
+            open_writes = [each for each in session.info.get(_KEY, ()) if each.is_open()]
+            session.info[_KEY] = [*open_writes, write]
+            block.add(write)
+
+
+def _are_identical(values: list[object], others: list[object]) -> bool:
+    return list(map(id, values)) == list(map(id, others))
+
+
+def _after_session_commit(session: Any) -> None:
+    if session.in_nested_transaction():  # only a savepoint was released
+        return
+    for write in session.info.pop(_KEY, ()):
+        if write.is_open():
+            write.note_commit()
+
+
+def _after_session_rollback(session: Any, transaction: Any) -> None:
+    while transaction.parent is not None and not transaction.nested:  # a failed flush undoes what surrounds it
+        transaction = transaction.parent
+    for write in session.info.get(_KEY, ()):
+        if transaction in write.transactions:
+            write.is_undone = True

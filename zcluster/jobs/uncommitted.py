@@ -1,0 +1,139 @@
+"""The steps of a run whose SQL writes are not committed yet.
+
+A step that has written inside a transaction which outlasts it does not count as done. It is stored when that
+transaction commits, so that a rollback, by an exception or a crash, lets the step run again. A wait usually rolls the
+transaction back too, and would repeat the step on every waking. That fails the job, with advice.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from zcluster.databases import watching
+from zcluster.databases.writes import Block
+from zcluster.databases.writes import Write as SqlWrite
+from zcluster.errors import Conflict
+from zcluster.jobs.journal import LOGGER, Journal, Replaced, Suspend, step_write
+from zcluster.jobs.transitions import Write
+
+NAMES_MAX: Final = 5
+
+
+class WaitInTransaction(Conflict):
+    """A workflow has waited while the rows of its steps were not committed."""
+
+
+class Step(NamedTuple):
+    """A step that has returned. `record` stores it, once all of `sql_writes` are committed."""
+
+    record: Write
+    sql_writes: set[SqlWrite]
+
+    def is_rolled_back(self) -> bool:
+        return any(write.is_rolled_back() for write in list(self.sql_writes))
+
+
+class UncommittedSteps:
+    """Stores the results of a run's steps, each as soon as its writes are committed."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._steps: dict[str, Step] = {}
+        self._open_at_wait: list[str] = []
+        self._lock = threading.Lock()  # steps and commits may come from several threads
+
+    def store(self, name: str, value: bytes, block: Block) -> None:
+        """Store a step's result, now or after the commit of what it has written in `block`."""
+        if block.unwatched:
+            LOGGER.warning(
+                "step %r counts as done, but has written to the database %s with autocommit turned off. "
+                "Unless the step has committed, a rollback loses its rows; use transaction.atomic instead",
+                name,
+                ", ".join(sorted(block.unwatched)),
+            )
+        record = step_write(self._journal.data.steps + name, "step", value)
+        with self._lock:
+            sql_writes = {write for write in block.writes if not write.is_committed}
+            if sql_writes:
+                step = self._steps[name] = Step(record, sql_writes)
+                for write in sql_writes:
+                    write.on_commit.append(partial(self._on_commit, name, step, write))
+                return
+        self._journal.commit(record)
+
+    def _on_commit(self, name: str, step: Step, write: SqlWrite) -> None:
+        with self._lock:
+            step.sql_writes.discard(write)
+            if step.sql_writes or self._steps.get(name) is not step:
+                return
+            del self._steps[name]
+        with suppress(Replaced, Suspend):  # the journal raises them again; the library must finish its commit first
+            self._journal.commit(step.record)
+
+    def forget_if_rolled_back(self, name: str) -> bool:
+        """Return whether a step was undone by a rollback, so that this run may try it again."""
+        with self._lock:
+            step = self._steps.get(name)
+            if step is None or not step.is_rolled_back():
+                return False
+            del self._steps[name]
+            return True
+
+    def note_wait(self) -> None:
+        """Note that the run is about to end in order to wait."""
+        with self._lock:
+            self._open_at_wait = [name for name, step in self._steps.items() if not step.is_rolled_back()]
+
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Surround the job's function and its hooks, which may still commit while a wait leaves them.
+
+        Raises:
+            WaitInTransaction: the run has ended by a wait, and thereby lost the writes of a step.
+        """
+        watching.listen()
+        try:
+            yield
+        except BaseException as error:
+            self._finish(error)
+            raise
+        self._finish(None)
+
+    def _finish(self, error: BaseException | None) -> None:
+        if not self._steps:
+            return
+        with self._lock:
+            names = list(self._steps)
+            self._steps.clear()
+        journal = self._journal
+        lost_by_wait = [name for name in self._open_at_wait if name in names]
+        if lost_by_wait and isinstance(journal.ending, Suspend):
+            journal.ending = None
+            if not isinstance(error, Exception):  # otherwise a commit may have failed, which a retry can mend
+                raise self._refusal(lost_by_wait, error)
+        LOGGER.warning(
+            "job %s has not committed the SQL writes of %s. Such a step does not count as done, and runs again if the "
+            "job does. To keep its work, begin and commit the transaction inside the step",
+            journal.id,
+            _listed(names),
+        )
+
+    def _refusal(self, names: list[str], wait: BaseException | None) -> WaitInTransaction:
+        refusal = WaitInTransaction(
+            f"the job waits inside an SQL transaction, which rolls back the writes of {_listed(names)}. "
+            "Begin and commit the transaction inside the step, not around the wait; then deploy, and retry the job"
+        )
+        self._journal.final_error = refusal
+        refusal.__cause__ = wait  # its traceback shows the line that waits
+        return refusal
+
+
+def _listed(names: list[str]) -> str:
+    text = ", ".join(f"step {name!r}" for name in names[:NAMES_MAX])
+    if len(names) > NAMES_MAX:
+        text += f" and {len(names) - NAMES_MAX} more"
+    return text
