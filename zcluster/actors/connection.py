@@ -3,6 +3,7 @@
     caller -> actor   Hello      once; the actor refuses the calls of another protocol or version of Python
                       Request    a call
                       Cancel     take a call back. The answer is its Reply, or Started if that is too late
+                      Recall     ask a service's replica to hand a call back, unless that has begun
     actor -> caller   Reply      the outcome of a call, with a status of `tasks.protocol`
                       Started    the call is running; sent only for slow calls
 
@@ -61,13 +62,21 @@ class Hello(Message, tag=0):
     takes_items: bool = False  # older callers do not know the messages about generators
 
 
-class Request(Message, tag=1):
-    """`number` is unique in the calling process."""
+class Request(Message, tag=1, omit_defaults=True):
+    """A call. Only the replicas of services read the last two fields, and older ones ignore them.
+
+    Attributes:
+        number: unique in the calling process.
+        is_alone: the call must not share a batch, because a replica has died during it.
+        is_internal: the caller is a replica of the same release.
+    """
 
     number: int
     method: str
     data: bytes
     sizes: list[int]
+    is_alone: bool = False
+    is_internal: bool = False
 
 
 class Cancel(Message, tag=2):
@@ -107,13 +116,19 @@ class Close(Message, tag=8):
     number: int
 
 
+class Recall(Message, tag=9):
+    """Older replicas do not know this message. Their gauges tell a caller not to send it."""
+
+    number: int
+
+
 def size_of(message: Item | Reply) -> int:
     return len(message.data) + sum(message.sizes)
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(
-    Hello | Request | Cancel | Reply | Started | Streaming | Item | Taken | Close
+    Hello | Request | Cancel | Reply | Started | Streaming | Item | Taken | Close | Recall
 ).decode
 
 _channels: dict[int, Channel] = {}

@@ -32,6 +32,7 @@ from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import GRACE, KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.copies import copying
 from zcluster.tasks.shipping.pickling.futures import Futures, collecting
 from zcluster.tasks.shipping.pickling.modules import is_importable
 from zcluster.tasks.shipping.program import Program
@@ -75,12 +76,17 @@ class Created(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """The task of an actor's process: `function(actor_id, *args, **kwargs)`, in a runner of `program`."""
+    """The task of an actor's process: `function(actor_id, *args, **kwargs)`, in a runner of `program`.
+
+    Attributes:
+        service: the name of the service, if the task runs a replica.
+    """
 
     program: Program
     function: Callable[..., None]
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
+    service: str = ""
 
 
 # -- creating ---------------------------------------------------------------------------------------------------------
@@ -124,8 +130,11 @@ def launch(backend: ClusterTaskBackend, cls: type, entry: Entry, options: Option
         creator=creator,
         created_at=time.time(),
         restarts=int(options.get("restarts") or 0),
+        service=entry.service,
     )
-    record = _register(link.spec, wanted, _make_recipe(wanted.id, cls, entry, options, link.id))
+    with copying():
+        recipe = _make_recipe(wanted.id, cls, entry, options, link.id)
+    record = _register(link.spec, wanted, recipe)
     if record.class_name != wanted.class_name:
         raise Conflict(
             f"{record.label} is a {record.class_name}, not a {wanted.class_name}; choose another name, or end that "

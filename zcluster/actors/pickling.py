@@ -25,6 +25,7 @@ from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.globals.references import Scattered
 from zcluster.tasks.shipping.inputs import join
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, rebuild
+from zcluster.tasks.shipping.pickling.copies import copying
 from zcluster.tasks.shipping.pickling.futures import collecting
 from zcluster.tasks.shipping.pickling.pickler import VALUE, Pickler
 from zcluster.tasks.shipping.pickling.plain import Keep
@@ -115,7 +116,8 @@ class Arguments(NamedTuple):
 
 def dump_standalone(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Implement `payload.DumpByValue`."""
-    return Pickler(VALUE, keep=keep, lenient=lenient, override=partial(_reduce_value, {})).dumps(value)
+    with copying():
+        return Pickler(VALUE, keep=keep, lenient=lenient, override=partial(_reduce_value, {})).dumps(value)
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:

@@ -70,6 +70,12 @@ class RayGauge:
     def load(self) -> int:
         return 0
 
+    def is_free(self) -> bool:
+        return False
+
+    def progress(self) -> int:
+        return 0
+
 
 class RayTransport:
     def __init__(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_COMPLETED, Future, wait
@@ -42,10 +43,11 @@ class Application:
         self.jobs: JobRunner | None = None
         self._start_jobs = partial(JobRunner, client, [contents.module], (), skip_delays, fork)
         name = definition.module_name(contents.module.__name__)
+        application_id = os.urandom(6).hex()
         if fork is None:
-            host = Host(client, name, None, partial(hooks.start_process, hooks.defined()[0]), GRACE_S)
+            host = Host(client, name, None, partial(hooks.start_process, hooks.defined()[0]), GRACE_S, application_id)
         else:
-            host = Host(client, name, fork.program, execute.set_up_fork, fork.grace_s)
+            host = Host(client, name, fork.program, execute.set_up_fork, fork.grace_s, application_id)
         self.parts: list[Part] = [one.part(target, host) for target, one in contents.declarations.items()]
         self._runs: list[Future[None]] = []
 

@@ -42,6 +42,7 @@ class Host(NamedTuple):
         set_up: call it in each such fork before the user's code. It imports the module if the fork has not inherited
             it, and runs the hooks of `on_start`. It can be pickled.
         grace_s: the time between `drain` and `stop` when the cluster stops.
+        application_id: the same for all parts of one run of the module, and different for each run.
     """
 
     client: Client
@@ -49,6 +50,7 @@ class Host(NamedTuple):
     program: Program | None
     set_up: Callable[[], None]
     grace_s: float
+    application_id: str
 
 
 class Part(ABC):

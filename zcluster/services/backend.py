@@ -130,6 +130,12 @@ class Gauge(Protocol):
     def load(self) -> int:
         """Return its unanswered calls from all processes, or 0 if that is not known."""
 
+    def is_free(self) -> bool:
+        """Return whether it is known to begin a new call at once, or to add it to a batch that is being collected."""
+
+    def progress(self) -> int:
+        """Return when the call that it has answered last had arrived, as `time.monotonic_ns`; 0 if not known."""
+
 
 class Transport(Protocol):
     """Carries the calls of one process. `lock` is reentrant, and guards the routes of that process and their calls."""

@@ -1,10 +1,13 @@
 """A replica's gauge: a small file that it maps into memory and writes, and that its callers map and read.
 
-    | load u64 | SLOTS marks, u64 each |
+    | load u64 | SLOTS marks, u64 each | is_free u64 | progress u64 |
 
 `load` is the number of unanswered calls, so that callers in different processes can balance together. A mark names a
 call that has begun, and stays at least until the answer has left the process. So after a replica's death, a caller
 knows exactly which of its calls have not begun, without a message for each start.
+
+`is_free` and `progress` show where a waiting call would begin sooner; see `backend.Gauge`. The file of an older replica
+ends before them, and such a replica hands no call back on request.
 
 The file lies beside the actor's socket file, and the router removes both. A caller's mapping outlasts that.
 """
@@ -20,9 +23,13 @@ from zcluster.base.permissions import share
 from zcluster.tasks.protocol import LOST
 
 HANDED_BACK: Final = LOST
-"""The status of the reply to a call that a draining replica has not accepted."""
+"""The status of the reply to a call that has not begun, and that the replica will not run."""
 SLOTS: Final = 4095
-_BYTES: Final = 8 * (1 + SLOTS)
+LOAD: Final = 0
+IS_FREE: Final = 1 + SLOTS
+PROGRESS: Final = 2 + SLOTS
+_MARKS_END: Final = 8 * (1 + SLOTS)
+_BYTES: Final = 8 * (3 + SLOTS)
 
 
 def path_of(socket_directory: str, actor_id: str) -> str:
@@ -36,7 +43,7 @@ def mark_of(pid: int, number: int) -> int:
 
 
 class GaugeFile:
-    """The mapping of a gauge. `words` is the load, followed by the marks. Raises: OSError."""
+    """The mapping of a gauge. `words` has its numbers. Raises: OSError."""
 
     def __init__(self, path: str, *, create: bool = False) -> None:
         with open(path, "w+b" if create else "rb") as file:
@@ -44,17 +51,25 @@ class GaugeFile:
                 file.write(bytes(_BYTES))  # a sparse file would crash the process on a full disk
                 file.flush()
                 share(path)
-            elif os.fstat(file.fileno()).st_size < _BYTES:
+            size = os.fstat(file.fileno()).st_size
+            if size < _MARKS_END:
                 raise FileNotFoundError(f"{path} is incomplete")
-            self._map = mmap.mmap(file.fileno(), _BYTES, access=mmap.ACCESS_WRITE if create else mmap.ACCESS_READ)
+            self.can_recall = size >= _BYTES
+            self._map = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_WRITE if create else mmap.ACCESS_READ)
         self.words = memoryview(self._map).cast("Q")
 
     def load(self) -> int:
-        return self.words[0]
+        return self.words[LOAD]
+
+    def is_free(self) -> bool:
+        return self.can_recall and bool(self.words[IS_FREE])
+
+    def progress(self) -> int:
+        return self.words[PROGRESS] if self.can_recall else 0
 
     def has_begun(self, mark: int) -> bool:
         pattern, offset = mark.to_bytes(8, sys.byteorder), 7
-        while (offset := self._map.find(pattern, offset + 1)) > 0:
+        while (offset := self._map.find(pattern, offset + 1, _MARKS_END)) > 0:
             if offset % 8 == 0:
                 return True
         return False

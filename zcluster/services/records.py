@@ -2,7 +2,8 @@
 
     zcluster/services/replicas/KEEPER   ServiceRecord; changes only when callers must know
                       figures/KEEPER    ServiceFigures
-                      waiting/NAME/ID   the number of calls that wait in one process, as decimal text
+                      waiting/NAME/ID   the number of calls that wait in one process, as decimal text. For calls within
+                                        a retired release, ID begins with its program and a slash
 
 During a deploy a service has several keepers, and that of a killed program lingers until its lease ends. `current`
 chooses among them. Values are JSON objects, so that a release can add fields.
@@ -46,8 +47,9 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     """One keeper's replicas.
 
     Attributes:
-        program: the same for all keepers of one process.
+        program: the same for all keepers of one run of the module, its *release*.
         state: "trial" until the deploy is committed, and "draining" once the replicas take no new calls.
+        serves_own: although it is draining, the replicas still take the calls of their own release.
         rank: higher than that of every record which existed when the keeper took over.
         replicas: the addresses of those that take calls.
         problem: why the latest replica could not start, until one has.
@@ -62,6 +64,11 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     interface: Interface
     replicas: tuple[str, ...] = ()
     problem: str = ""
+    serves_own: bool = False
+
+    def is_own(self, program: str) -> bool:
+        """Return whether it serves a caller because that is a replica of the same release."""
+        return self.program == program and (self.state != "draining" or self.serves_own)
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -105,11 +112,11 @@ def current(records: Iterable[ServiceRecord], name: str, program: str = "") -> S
     """Return the record that calls of a service follow.
 
     Args:
-        program: that of the caller, if it is a replica. While a deploy is tried, its constructors call one another.
+        program: that of the caller, if it is a replica. The replicas of a release call one another, from the
+            constructors in a deploy to the last calls after the next deploy.
     """
 
     def preference(record: ServiceRecord) -> tuple[bool, bool, int]:
-        is_trial = record.state == "trial"
-        return is_trial and record.program == program, not is_trial, record.rank
+        return record.is_own(program), record.state != "trial", record.rank
 
     return max((record for record in records if record.name == name), key=preference, default=None)

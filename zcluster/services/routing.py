@@ -2,14 +2,15 @@
 
     submit --> waiting, by method --a replica has room--> sent --> answered
                   ^                                        |
-                  '-- handed back, lost before it began, or lost with retries left
+                  '-- recalled, handed back, lost before it began, or lost with retries left
 
 A process sends a replica only a few calls of a plain method at a time, so the rest go to whichever replica is free
-first, including one that starts later. The backend's lock guards everything here.
+first, including one that starts later. It recalls those that wait in a busy replica; see `rebalancing`. The backend's
+lock guards everything here.
 
-`Routes` has two threads, which run only while they are needed. One follows the records in the store. The other ends the
-calls that have waited too long, and reports the waiting ones to the keepers. Outdated records do no harm, because a
-replica that should get no calls hands them back, or is dead.
+`Routes` has two threads, which run only while they are needed. One follows the records in the store. The other
+recalls calls, ends those that have waited too long, and reports the waiting ones to the keepers. Outdated records do no
+harm, because a replica that should get no calls hands them back, or is dead.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 from zcluster.coordination import steps
 from zcluster.errors import ActorDied, Busy, Closed, Error, Timeout, UnknownService
 from zcluster.services import backend as backends
-from zcluster.services import records
+from zcluster.services import rebalancing, records
 from zcluster.services.backend import Gauge, ServiceBackend
 from zcluster.services.records import Interface, ServiceRecord
 from zcluster.tasks.router.policy import POLICIES, LeastLoaded, Policy
@@ -40,6 +41,10 @@ if TYPE_CHECKING:
 AVOID_S: Final = 1.0
 """A replica that has lost a call or handed it back gets no other for this long. By then it is usually unlisted."""
 CHECK_S: Final = 0.1
+REBALANCE_S: Final = 0.02
+"""The time between two checks while calls may have to move from one replica to another."""
+LINGER_S: Final = 1.0
+"""Those checks go on for this long after the last such call, so that a series of calls starts only one thread."""
 REPORT_S: Final = 0.5
 REPORT_TTL_S: Final = 2.0
 STORE_S: Final = 2.0
@@ -59,6 +64,8 @@ class RoutedCall(ABC):
         retries_max: None means the service's.
         target: the replica that has the call, if one has.
         lost_by: the latest replica that has lost it, and when that one first did.
+        is_recalled: `target` was asked to hand it back.
+        is_internal: this process is a replica of the same release as `target`.
     """
 
     method: str
@@ -69,6 +76,9 @@ class RoutedCall(ABC):
     waiting_since: float = 0.0
     target: Target | None = None
     lost_by: tuple[Target, float] | None = None
+    sent_at_ns: int = 0
+    is_recalled: bool = False
+    is_internal: bool = False
 
     @abstractmethod
     def begin(self) -> ActorFuture[Any]:
@@ -82,11 +92,27 @@ class RoutedCall(ABC):
     def refuse(self, error: BaseException) -> None:
         """Fail the call, which no replica has, and report that with `route.release`."""
 
+    def is_queued(self) -> bool:
+        """Return whether its replica has not begun it, and can hand it back. Not every backend can tell."""
+        return False
+
+    def recall(self) -> bool:
+        """Ask the replica to hand back a call that `is_queued`, and later report that with `route.take_back`.
+
+        Returns: whether the replica was asked.
+        """
+        return False
+
 
 class Target:
-    """A replica, as one process knows it. `sent` counts the unanswered calls of that process by method."""
+    """A replica, as one process knows it.
 
-    __slots__ = ("address", "avoided_until", "gauge", "is_offered", "number", "sent", "unanswered")
+    Attributes:
+        sent: the unanswered calls of that process by method, in order.
+        stuck_at: the gauge's progress when a call was last recalled, until the replica has moved on.
+    """
+
+    __slots__ = ("address", "avoided_until", "gauge", "is_offered", "number", "sent", "stuck_at", "unanswered")
 
     def __init__(self, number: int, address: str) -> None:
         self.number = number
@@ -95,7 +121,14 @@ class Target:
         self.avoided_until = 0.0
         self.is_offered = False  # to the policy
         self.unanswered = 0
-        self.sent: defaultdict[str, int] = defaultdict(int)
+        self.sent: defaultdict[str, dict[RoutedCall, None]] = defaultdict(dict)
+        self.stuck_at: int | None = None
+
+    def is_stuck(self, gauge: Gauge) -> bool:
+        """Return whether it is still busy with the work from behind which a call was recalled."""
+        if gauge.is_free() or gauge.progress() != self.stuck_at:
+            self.stuck_at = None
+        return self.stuck_at is not None
 
 
 class Route:
@@ -116,6 +149,8 @@ class Route:
         self._targets: list[Target] = []
         self._policy: Policy = LeastLoaded()
         self._is_sending = False
+        self._is_internal = False
+        self._has_sent = False  # to one of several replicas, since the last `rebalance`
         self._unserved_since: float | None = None
         self._last_error: BaseException | None = None
 
@@ -151,6 +186,10 @@ class Route:
     def take_back(self, call: RoutedCall, has_begun: bool, error: BaseException | None = None) -> bool:
         """Note that a replica has lost a call or handed it back. Return whether the call may be sent again."""
         assert call.target is not None
+        if call.is_recalled and error is None and not has_begun:
+            call.lost_by = None
+            self._detach(call)
+            return True
         if call.lost_by is None or call.lost_by[0] is not call.target:
             call.lost_by = call.target, time.monotonic()
         self._avoid(call.target, error)
@@ -163,8 +202,7 @@ class Route:
 
     def send_again(self, call: RoutedCall) -> None:
         """Send a call that was taken back, unless an unreachable replica has kept it for all of its timeout."""
-        assert call.lost_by is not None
-        if time.monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
+        if call.lost_by is not None and time.monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
             call.refuse(self._timeout(call))
         else:
             self._hold(call, is_first=True)
@@ -173,8 +211,7 @@ class Route:
         """Return the error for a call that was running in a replica that died."""
         advice = f"It was sent {call.retried + 1} times" if call.retried else "To have such calls repeated, set retries"
         return ActorDied(
-            f"a replica of the service {self.name} ended during this call of {call.method}(), which may have had an "
-            f"effect: {cause}. {advice}"
+            f"this call of {self.name}.{call.method}() was cut off, and may have had an effect: {cause}. {advice}"
         )
 
     def _hold(self, call: RoutedCall, is_first: bool) -> None:
@@ -202,14 +239,39 @@ class Route:
     def _send(self, call: RoutedCall, target: Target) -> None:
         call.target = target
         target.unanswered += 1
-        target.sent[call.method] += 1
+        target.sent[call.method][call] = None
+        call.sent_at_ns = time.monotonic_ns()
+        call.is_internal = self._is_internal
+        if not self._has_sent and len(self._targets) > 1:
+            self._start_rebalancing()
         call.send(target)
 
     def _detach(self, call: RoutedCall) -> None:
         target, call.target = call.target, None
         assert target is not None
         target.unanswered -= 1
-        target.sent[call.method] -= 1
+        del target.sent[call.method][call]
+        call.is_recalled = False
+
+    def _start_rebalancing(self) -> None:
+        with suppress(RuntimeError):  # no thread can start while the program exits
+            self.routes.watch_waiting()
+            self._has_sent = True
+
+    def rebalance(self) -> bool:
+        """Recall the calls that another replica would begin sooner. Return whether to do this again soon."""
+        has_sent = self._has_sent
+        self._has_sent = False
+        if len(self._targets) < 2:
+            return False
+        for call in list(rebalancing.calls_to_recall(self._targets, self.interface.windows, time.monotonic_ns())):
+            target = call.target
+            assert target is not None and target.gauge is not None
+            if call.recall():
+                call.is_recalled = True
+                target.stuck_at = target.gauge.progress()
+        newest = [next(reversed(sent)) for target in self._targets for sent in target.sent.values() if sent]
+        return has_sent or bool(self.waiting_count) or any(call.is_queued() for call in newest)
 
     # -- replicas -----------------------------------------------------------------------------------------------------
     def _load(self) -> int:
@@ -225,15 +287,17 @@ class Route:
         targets, window = self._targets, self.interface.windows.get(method, 0)
         if len(targets) == 1:
             target = targets[0]
-            return None if target.gauge is None or 0 < window <= target.sent[method] else target
+            return None if target.gauge is None or 0 < window <= len(target.sent[method]) else target
         policy = self._policy
         for target in targets:
-            if target.gauge is None or 0 < window <= target.sent[method]:
+            gauge = target.gauge
+            is_full = 0 < window <= len(target.sent[method])
+            if gauge is None or is_full or (target.stuck_at is not None and target.is_stuck(gauge)):
                 if target.is_offered:
                     policy.remove(target.number)
                 target.is_offered = False
             else:
-                load = max(target.gauge.load(), target.unanswered)
+                load = max(gauge.load(), target.unanswered)
                 (policy.update if target.is_offered else policy.add)(target.number, load)
                 target.is_offered = True
         number = policy.pick()
@@ -259,7 +323,8 @@ class Route:
             return
         self.interface = record.interface
         known, generator = {target.address: target for target in self._targets}, random.Random()
-        addresses = record.replicas if record.state == "serving" or record.program == backends.program else ()
+        self._is_internal = record.is_own(backends.program)
+        addresses = record.replicas if record.state == "serving" or self._is_internal else ()
         self._policy = POLICIES.get(record.interface.balance, LeastLoaded)(generator)
         self._targets = []
         for number, address in enumerate(generator.sample(addresses, len(addresses))):  # processes begin at random
@@ -269,6 +334,15 @@ class Route:
             if address not in known:
                 self._open(target)
         self._send_waiting()
+        if len(self._targets) > 1 and any(target.unanswered for target in self._targets):
+            self._start_rebalancing()
+
+    def report_key(self, process_id: str) -> str:
+        """Return the key under which the keeper of the present record looks for waiting calls."""
+        prefix = records.waiting_prefix(self.name)
+        if self._is_internal and self.record is not None and self.record.serves_own:
+            return f"{prefix}{self.record.program}/{process_id}"
+        return prefix + process_id
 
     def has_replica(self) -> bool:
         return any(target.gauge is not None for target in self._targets)
@@ -309,7 +383,7 @@ class Route:
         record = self.record
         if self.routes.store_error is not None:
             reason = f"the list of its replicas cannot be read: {self.routes.store_error}"
-        elif record is None or record.state == "draining":
+        elif record is None or (record.state == "draining" and not self._is_internal):
             reason = "its deployed program is not running; see zcluster status"
         elif record.state == "trial":
             reason = "its deploy has not finished"
@@ -412,6 +486,7 @@ class Routes:
     def _watch_waiting(self) -> None:
         reported_at: dict[str, float] = {}
         is_first = True
+        rebalance_until = 0.0
         while True:
             self._check_now.clear()
             now = time.monotonic()
@@ -419,24 +494,26 @@ class Routes:
                 routes = [route for route in self._routes.values() if route.waiting_count or route.is_avoiding()]
                 for route in self._routes.values():
                     route.check(now)
-                if not routes and not is_first:
+                    if route.rebalance():
+                        rebalance_until = now + LINGER_S
+                if not routes and not is_first and now >= rebalance_until:
                     self._is_watching = False
                     return
                 backlog = {
-                    route.name: route.waiting_count
+                    route.report_key(self._id): route.waiting_count
                     for route in routes
                     if route.waiting_count and route.record is not None and not (is_first and route.has_replica())
                 }
-            for name, count in backlog.items():
-                if self.is_current and now >= reported_at.get(name, 0.0) + REPORT_S and self._report(name, count):
-                    reported_at[name] = now
+            for key, count in backlog.items():
+                if self.is_current and now >= reported_at.get(key, 0.0) + REPORT_S and self._report(key, count):
+                    reported_at[key] = now
             is_first = False
-            self._check_now.wait(CHECK_S)
+            self._check_now.wait(REBALANCE_S if now < rebalance_until else CHECK_S)
 
-    def _report(self, name: str, count: int) -> bool:
+    def _report(self, key: str, count: int) -> bool:
         with suppress(Error):  # the next check tries again
             if (kv := self._kv) is not None:
-                kv.put(records.waiting_prefix(name) + self._id, b"%d" % count, ttl=REPORT_TTL_S, timeout=REPORT_S)
+                kv.put(key, b"%d" % count, ttl=REPORT_TTL_S, timeout=REPORT_S)
                 return True
         return False
 

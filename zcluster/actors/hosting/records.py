@@ -46,6 +46,7 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0  # of the incarnation, which leads a process group; 0 if there is none yet
     cause: str = ""  # why the actor was ended, or else why its last process died
     exception: bytes = b""  # the constructor's, pickled, if that is the cause of DEAD
+    service: str = ""  # the name of the service, if the actor is a replica
 
     @property
     def alive(self) -> bool:
@@ -60,7 +61,13 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def label(self) -> str:
         """The actor as the subject of a message."""
+        if self.service:
+            return replica_label(self.service)
         return f"the actor {self.name!r}" if self.name else f"the actor {self.class_name.partition(':')[2]} {self.id}"
+
+
+def replica_label(service: str) -> str:
+    return f"a replica of the service {service}"
 
 
 def address_of(actor_id: str, pid: int) -> str:

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
+from zcluster.tasks.shipping.pickling.copies import reduce_registered
+
 Table = dict[type, Callable[[Any], Any]]
 Use = Literal["global", "argument", "result"]
 
@@ -76,7 +78,11 @@ def _reduce_for_task(reducer: Callable[[Any], Any], value: Any) -> Any:
 
 
 def _make_tables(of_copyreg: Table, of_multiprocessing: Table, has_numpy: bool) -> Tables:
-    foreign = {kind: reducer for kind, reducer in of_multiprocessing.items() if _is_foreign(reducer)}
+    foreign: Table = {
+        kind: partial(reduce_registered, reducer)
+        for kind, reducer in of_multiprocessing.items()
+        if _is_foreign(reducer)
+    }
     handed_over = {kind: reducer for kind, reducer in of_multiprocessing.items() if kind is socket.socket} | foreign
     additions: dict[Use, Table] = {
         "global": {},  # a child process inherits or recreates its globals: `multiprocessing` never reduces them
