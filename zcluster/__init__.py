@@ -11,6 +11,8 @@ Each name is imported on first use, so that `import zcluster` is fast.
 
 from __future__ import annotations
 
+import os
+
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
     from collections.abc import Callable
@@ -182,6 +184,13 @@ _MODULES = {
 """The module of each public name. All other public names are in `zcluster.errors`."""
 
 
+def _keep_release() -> None:
+    """Let no later installation change what this process imports; see `zcluster.release`."""
+    from importlib import import_module
+
+    import_module("zcluster.release.keeping").keep()
+
+
 def _import_on_use(
     owner: str, modules: dict[str, str], check: Callable[[], None] | None = None
 ) -> Callable[[str], Any]:
@@ -199,6 +208,8 @@ def _import_on_use(
             raise AttributeError(f"module {owner!r} has no attribute {name!r}")
         from importlib import import_module
 
+        if name != "__version__":
+            _keep_release()
         if check is not None:
             check()
         module = import_module(modules[name], owner)
@@ -215,3 +226,7 @@ if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any 
 
 def __dir__() -> list[str]:
     return __all__
+
+
+if "ZCLUSTER_RUN_ID" in os.environ:  # a process of a cluster, which an older supervisor starts without a snapshot
+    _keep_release()

@@ -26,7 +26,7 @@ from zcluster.admin.directory import prepare_start
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
+from zcluster.errors import Conflict, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
@@ -130,19 +130,29 @@ class Control:
         finally:
             supervisor.close()
 
-    def take_over_from_older_release(self, field: str = "job_runners") -> None:
-        """Replace a supervisor that is older than the installed code, or whose status lacks this field.
+    def take_over_from_older_release(self, field: str = "job_runners") -> bool:
+        """Replace a supervisor that does not run the installed code, or whose status lacks this field.
 
         An upgrade in place leaves such a one running. The field decides where an installation has no version.
+
+        Returns: whether the supervisor was replaced.
         """
         reply = self.status()
-        if field in reply.sent and not is_older(reply.version, installed_version()):
-            return
+        if field in reply.sent and not is_older(reply.version, installed_version()) and not self._has_other_files():
+            return False
         supervisor = self.ensure()
         try:
             self._replace(supervisor)
         finally:
             supervisor.close()
+        return True
+
+    def _has_other_files(self) -> bool:
+        """Whether the supervisor's installation has changed. Versions miss a downgrade, or an edit in a clone."""
+        try:
+            return bool(self.call("release")["replaced"])
+        except InvalidInput:  # an older supervisor, which starts its children from the installed files anyway
+            return False
 
     def _replace(self, supervisor: Process) -> None:
         """Kill a supervisor, and start a new one that adopts its children."""

@@ -263,7 +263,7 @@ class Cluster(Access):
         names = []
         selected = self.resolve(selector)
         self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
-        self.control.take_over_from_older_release(SCALES_WORKERS)
+        is_upgrade = self.control.take_over_from_older_release(SCALES_WORKERS)
         for name in selected:
             if selector == "all" and name not in self.staying:
                 continue
@@ -276,7 +276,7 @@ class Cluster(Access):
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
-        if selector == "all" and self._is_outdated("router"):
+        if selector == "all" and (is_upgrade or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
         return names
 

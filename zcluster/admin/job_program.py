@@ -34,6 +34,7 @@ from zcluster.jobs.launch import Fork
 from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import require_workers
+from zcluster.release.keeping import keep
 from zcluster.system import deployments
 from zcluster.tasks.shipping.setup import own_modules
 from zcluster.tasks.worker import fork_safety
@@ -81,6 +82,7 @@ def load(
         logs: show log records, unless the module sets up logging itself.
     Raises: InvalidInput, WrongType, Conflict, Timeout.
     """
+    keep()
     sys.path.insert(0, os.getcwd())
     with ExitStack() as on_error:
         fork = Fork(None, workers, max_jobs, grace_s)

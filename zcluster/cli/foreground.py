@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.cli.app import App, pause
 from zcluster.cli.signals import on_termination
+from zcluster.release.keeping import keep
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -32,6 +33,7 @@ def _terminate(number: int, frame: object) -> None:
 
 def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
     """Start a cluster and stay. A signal, whenever it comes, stops the cluster. Raises: NotRunning, after a crash."""
+    keep()
     with on_termination(_terminate):
         try:
             _stay(app, start())

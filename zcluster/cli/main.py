@@ -107,6 +107,10 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
     },
 }
 VERBS: Final = {verb: place for section in SECTIONS.values() for verb, place in section.items()}
+LONG_RUNNING: Final = frozenset(
+    {"bench", "chaos", "dashboard", "events", "lock", "logs", "mapreduce", "metrics", "run", "shell", "top", "watch"}
+)
+"""The commands that may outlast an installation, and so keep their release. That would slow down the short ones."""
 COMPLETE_VARIABLE: Final = "_ZCLUSTER_COMPLETE"
 
 
@@ -239,6 +243,10 @@ class Root(_Suggesting):
         place = VERBS.get(cmd_name)
         if place is None:
             return None
+        if cmd_name in LONG_RUNNING:
+            from zcluster.release.keeping import keep
+
+            keep()
         command = getattr(importlib.import_module(f"zcluster.cli.{place.module}"), place.attribute)
         assert isinstance(command, click.Command)
         return command

@@ -23,6 +23,7 @@ from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, load_spec
+from zcluster.release.starting import without_snapshot
 from zcluster.status.plain import Json, plain
 from zcluster.status.replies import NodeReply, RouterReply, RunningTask, Timeline
 from zcluster.system.ask import ask
@@ -178,7 +179,7 @@ def script_name(pid: int) -> str:
     Of the other arguments nothing is shown: a secret may be among them.
     """
     arguments = [os.fsencode(argument).decode(errors="replace") for argument in platform.command_line(pid)]
-    for before, argument in pairwise(arguments):
+    for before, argument in pairwise(without_snapshot(arguments)):
         if before == "-c":
             return "python -c"
         if before == "-m":

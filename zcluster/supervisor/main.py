@@ -3,7 +3,7 @@
 One thread, one poll over pidfds, the control socket, signals and the owner; a timer only where something is due. An
 idle cluster wakes it twice a minute, to bound the logs and to see that its directory is still there.
 
-    ping · status · pause · resume            answered at once
+    ping · status · release · pause · resume  answered at once
     kill · stop · start · restart · down      answered when done; other requests are served meanwhile
     scale · wipe                              likewise, by `reconcile`
     deploy · undeploy                         likewise, by `deploy`
@@ -40,6 +40,8 @@ from zcluster.base.types import MS, SECOND
 from zcluster.config import ClusterSpec, load_spec, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.events import encode, new_event
+from zcluster.release import keeping
+from zcluster.release.starting import share_with_children
 from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.system import guests, run_files
@@ -368,6 +370,10 @@ class RequestHandlers:
             client, {"pid": os.getpid(), "version": __version__, "cluster_id": self.fleet.spec.cluster_id}
         )
 
+    def release(self, client: bytes) -> None:
+        """Say whether other code has been installed since the start. A private cluster stays on its owner's release."""
+        self.requests.reply(client, {"replaced": self.fleet.owner is None and keeping.is_replaced()})
+
     def status(self, client: bytes) -> None:
         fleet = self.fleet
         fleet.mend_run_files()
@@ -559,6 +565,7 @@ class RequestHandlers:
     _BY_NAME: Final[dict[str, Callable[..., None]]] = {
         "ping": ping,
         "status": status,
+        "release": release,
         "kill": kill,
         "pause": pause,
         "resume": resume,
@@ -644,6 +651,7 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
     try:
         system.require_platform()
         raise_open_files()
+        share_with_children()
         if "--commands" in options:
             commands = msgspec.json.decode(options["--commands"], type=Commands)
         spec = load_spec(directory)
@@ -685,7 +693,7 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
 def hand_over(directory: Path, owner: str | None, commands: Commands | None) -> int:
     """Start a successor. This supervisor exits only when the successor answers, so waiting clients can ask it."""
     try:
-        spawn_supervisor(directory, owner=owner, commands=commands)
+        spawn_supervisor(directory, owner=owner, commands=commands, successor=True)
     except (Error, OSError) as error:  # usually a command has started one first; otherwise the next command will
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
     return 0

@@ -44,12 +44,17 @@ _started: list[Process] = []
 _collecting = threading.Lock()
 
 
-def spawn_supervisor(directory: Path, *, owner: str | None = None, commands: Commands | None = None) -> Process:
+def spawn_supervisor(
+    directory: Path, *, owner: str | None = None, commands: Commands | None = None, successor: bool = False
+) -> Process:
     """Start a supervisor and return once it answers; its children are starting then.
+
+    A cluster that stays gets the release that is installed now. A private cluster gets the release of this process.
 
     Args:
         owner: see `process.owner_text`; None: a cluster that stays.
         commands: by default `COMMANDS`.
+        successor: this process is the cluster's supervisor, and passes its release on.
     Raises: Conflict (there is one already), and whatever else the supervisor reports; Error with its last words.
     """
     collect_supervisors()
@@ -69,8 +74,15 @@ def spawn_supervisor(directory: Path, *, owner: str | None = None, commands: Com
     try:
         arguments += ["--ready-fd", "3"]
         environment = system.child_environment(ZCLUSTER_DIRECTORY=str(directory), ZCLUSTER_PROCESS="supervisor")
+        is_private = owner is not None or (directory / "run" / "owner").exists()
         process = system.spawn(
-            "supervisor", "supervisor", arguments, environment=environment, log=log, pass_descriptor=write_end
+            "supervisor",
+            "supervisor",
+            arguments,
+            environment=environment,
+            log=log,
+            pass_descriptor=write_end,
+            installed=not (is_private or successor),
         )
     finally:
         os.close(write_end)

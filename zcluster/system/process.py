@@ -16,7 +16,7 @@ import site
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +25,7 @@ import msgspec
 from zcluster import platform
 from zcluster.errors import Error, InvalidInput
 from zcluster.platform import Stat
+from zcluster.release.starting import same_release
 from zcluster.transport import marks
 from zcluster.transport.limits import check_closable
 from zcluster.transport.liveness import works_in
@@ -304,12 +305,16 @@ def spawn(
     log: Path,
     pass_descriptor: int | None = None,
     python: str = "",
+    installed: bool = False,
 ) -> Process:
     """Start `python arguments...` in a session of its own. The default interpreter is that of this process.
 
     Standard input is /dev/null, both outputs are appended to `log`; `pass_descriptor` becomes descriptor 3; every other
     descriptor is closed, also those that our own parent left open. Signal mask and dispositions are the defaults,
     whatever the user's program has set. `posix_spawn` takes half a millisecond and needs no import of `subprocess`.
+
+    A module (-m) gets this process's release of zcluster, through one more descriptor. With `python` or `installed`,
+    it gets the release that is installed now.
     """
     if not sys.executable:
         raise Error("zcluster cannot start processes, because sys.executable is empty in this Python")
@@ -330,15 +335,14 @@ def spawn(
     check_closable(inherited)
     actions += [(os.POSIX_SPAWN_CLOSE, descriptor) for descriptor in inherited]
     try:
-        pid = platform.spawn_session(
-            [
-                python or sys.executable,
-                "-P",
-                *arguments,
-            ],  # -P: never import from the directory that happens to be current
-            {**environment, "ZCLUSTER_RUN_ID": run_id},
-            actions,
-        )
+        with ExitStack() as opened:
+            if arguments[0] == "-m" and not (python or installed):
+                start = opened.enter_context(same_release(arguments))
+                arguments = start.arguments
+                actions += start.spawn_actions
+            # -P: never import from the directory that happens to be current.
+            command = [python or sys.executable, "-P", *arguments]
+            pid = platform.spawn_session(command, {**environment, "ZCLUSTER_RUN_ID": run_id}, actions)
     except FileNotFoundError:
         if python or os.path.exists(sys.executable):
             raise

@@ -31,6 +31,7 @@ import msgspec
 
 from zcluster.errors import InvalidInput
 from zcluster.platform import peers
+from zcluster.release.starting import same_release
 
 IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20
@@ -106,13 +107,14 @@ class PolicyProcess:
         self.socket, theirs = peers.message_pair()
         output = subprocess.DEVNULL if quiet else None
         try:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-u", "-c", _MAIN, str(theirs.fileno()), policy, *paths],
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                pass_fds=[theirs.fileno()],
-            )
+            with same_release(["-c", _MAIN, str(theirs.fileno()), policy, *paths]) as start:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-u", *start.arguments],
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=output,
+                    pass_fds=[theirs.fileno(), *start.descriptors],
+                )
         except OSError:
             self.socket.close()
             raise

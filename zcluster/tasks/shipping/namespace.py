@@ -30,6 +30,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.release import keeping
+from zcluster.release.starting import installation_of
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import UNPREPARED, Buffers, Context, Definition
 from zcluster.tasks.shared_files import RunnerFiles
@@ -251,7 +253,12 @@ class Namespace:
         data.pop("init_main_from_path", None)
         definitions = [Definition(one.key, one.blob) for one in (*self._binder.current.values(), *self._setup_parts)]
         path = Evaluated(getattr, Evaluated(importlib.import_module, "sys"), "path")
+        snapshot = keeping.keep()
+        release = {}
+        if snapshot is not None and keeping.is_replaced():
+            release["zcluster release"] = Evaluated(exec, *installation_of(snapshot))
         return {
+            **release,
             "zcluster path": Evaluated(list.append, path, str(Path(__file__).parents[3])),
             "zcluster main": Evaluated(become_child, plain_pickle(self._program), definitions),
             **data,
@@ -317,6 +324,7 @@ def _sort_by_kind(
 
 def become_child(program: bytes, definitions: list[Definition]) -> None:
     """Give the program's modules to a process that a task has spawned."""
+    keeping.keep()
     Namespace(program).adopt(definitions)
 
 

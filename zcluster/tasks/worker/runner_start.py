@@ -17,6 +17,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.platform import peers
+from zcluster.release.starting import same_release
 from zcluster.tasks.worker import runner
 
 _IMPORT_PATH: Final = [os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)]
@@ -58,9 +59,10 @@ def run_in_new_interpreter(start: RunnerStart) -> None:
         file = platform.memory_file("zcluster-start")
         with open(file, "wb", closefd=False) as writer:
             writer.write(msgspec.msgpack.encode(start))
-        for descriptor in (file, start.connection, start.cache, start.progress, start.record):
-            os.set_inheritable(descriptor, True)
-        os.execv(sys.executable, [sys.executable, "-P", "-c", _SCRIPT, str(file), *_IMPORT_PATH])
+        with same_release(["-c", _SCRIPT, str(file), *_IMPORT_PATH]) as release:
+            for descriptor in (file, start.connection, start.cache, start.progress, start.record, *release.descriptors):
+                os.set_inheritable(descriptor, True)
+            os.execv(sys.executable, [sys.executable, "-P", *release.arguments])
     except OSError as error:
         os.write(2, f"zcluster: {sys.executable} cannot be started for a task: {error}\n".encode())
         os._exit(1)

@@ -47,6 +47,7 @@ import msgspec
 from zcluster import platform
 from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.platform import peers
+from zcluster.release.starting import same_release
 from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import fork_safety, runner_start
 from zcluster.tasks.worker import runner_protocol as rp
@@ -555,11 +556,11 @@ def _try_connect(path: str) -> socket.socket | None:
 
 def _start(path: str) -> int:
     """Start a zygote that serves `path`, and return its pid. Requests may be sent at once: they wait until it runs."""
-    with _listen(path) as listener:
+    with same_release(["-m", "zcluster.tasks.worker.zygote"]) as start, _listen(path) as listener:
         return platform.spawn_session(
-            [sys.executable, "-P", "-m", "zcluster.tasks.worker.zygote"],
+            [sys.executable, "-P", *start.arguments],
             os.environ,
-            [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3)],
+            [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3), *start.spawn_actions],
         )
 
 

@@ -1,0 +1,70 @@
+"""Take the snapshot of this process. `import zcluster` may load this module, so it imports only cheap ones."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from zcluster.release.importer import Snapshot, pack
+
+_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+
+
+def keep() -> Snapshot | None:
+    """Make this process import zcluster as it is installed now, unless it has a snapshot already.
+
+    Returns:
+        The snapshot. None if zcluster is no directory of readable sources, as in a zip file or a frozen program.
+    """
+    for finder in sys.meta_path:
+        if hasattr(finder, "is_zcluster_snapshot"):
+            kept: Snapshot = finder  # type: ignore[assignment]
+            return kept
+    if getattr(sys, "frozen", False):
+        return None
+    data = _read_installed(_DIRECTORY)
+    if data is None:
+        return None
+    snapshot = Snapshot(data)
+    snapshot.install()
+    return snapshot
+
+
+def is_replaced() -> bool:
+    """Return whether the installed files differ from those that this process keeps."""
+    snapshot = keep()
+    return snapshot is not None and _read_installed(snapshot.directory) != snapshot.data[:]
+
+
+def _read_installed(directory: str) -> bytes | None:
+    sources: dict[str, bytes] = {}
+    try:
+        _read_sources(directory, "", sources)
+    except OSError:
+        return None
+    if "__init__.py" not in sources:
+        return None
+    return pack(directory, sources)
+
+
+def _read_sources(directory: str, prefix: str, sources: dict[str, bytes]) -> None:
+    """Add the modules in a directory and below it to `sources`, each under `prefix` and its path."""
+    with os.scandir(directory) as found:
+        entries = list(found)
+    for entry in entries:
+        if entry.name.endswith(".py") and entry.name.removesuffix(".py").isidentifier():
+            sources[prefix + entry.name] = _read_file(entry.path)
+        elif entry.name.isidentifier() and entry.name != "__pycache__" and entry.is_dir():
+            _read_sources(entry.path, f"{prefix}{entry.name}/", sources)
+
+
+def _read_file(path: str) -> bytes:
+    """Read a file with half of the system calls that `open` makes. There are hundreds of files."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        content = b""
+        while part := os.read(descriptor, 64 << 10):
+            content += part
+        return content
+    finally:
+        os.close(descriptor)
