@@ -11,7 +11,7 @@ program when it runs out of descriptors.
 
 Delivery is not guaranteed: a message that the receiver cannot take at once is not sent. Addresses have ZeroMQ's form,
 `ipc://PATH`. Garbage collection closes the descriptor silently, as with ZeroMQ's sockets, but leaves the socket file:
-a forked child may drop an object that its parent still uses.
+a forked child may drop an object that its parent still uses. `remove_abandoned` removes such files later.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import re
 import time
 from _socket import SO_SNDBUF, SOL_SOCKET  # `socket` is slow to import
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 from zcluster import platform
@@ -47,6 +47,8 @@ OFFER: Final = (1 << 64) - 1
 """The request number of an offer."""
 ACCEPTED: Final = wire.pack_head(wire.RESULT, OFFER)
 _NAME: Final = re.compile(rb"[0-9a-f]{16}")
+BINDING_S: Final = 1.0
+"""A socket file that is younger than this may belong to a `bind` that has not returned yet."""
 _NUMBER: Final = slice(1, wire.HEAD_BYTES)
 _SCHEME: Final = "ipc://"
 
@@ -199,6 +201,36 @@ def open_receiver(endpoint: str) -> DatagramReceiver | None:
         return DatagramReceiver(endpoint)
     except OSError:
         return None
+
+
+def remove_abandoned(directory: str, prefixes: tuple[str, ...]) -> None:
+    """Remove the socket files that no process has open any more.
+
+    The kernel refuses a datagram connection only to a file without a socket. So this test is exact, also for processes
+    in other containers, and it does not disturb a listener, which is of the wrong type.
+
+    Args:
+        directory: a cluster's directory of sockets.
+        prefixes: of the names to examine. Such a name must never be bound a second time.
+    """
+    with suppress(OSError):
+        for name in os.listdir(directory):
+            if name.startswith(prefixes) and _is_abandoned(f"{directory}/{name}"):
+                with suppress(OSError):
+                    os.unlink(f"{directory}/{name}")
+
+
+def _is_abandoned(path: str) -> bool:
+    try:
+        if abs(time.time() - os.lstat(path).st_mtime) < BINDING_S:
+            return False
+        with closing(platform.datagram_socket()) as probe:
+            probe.connect(path)
+    except ConnectionRefusedError:
+        return True
+    except OSError:  # it is in use, or that cannot be told
+        return False
+    return False
 
 
 class DatagramSender(_Datagrams):

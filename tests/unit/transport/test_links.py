@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
+import select
+import socket
+import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
@@ -14,6 +18,7 @@ import zmq
 from zcluster.base import wire
 from zcluster.config import ipc_endpoint
 from zcluster.errors import PathTooLong
+from zcluster.transport.datagrams import remove_abandoned
 from zcluster.transport.links import ClientSocket, Envelope, PeerLinks
 from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import make_socket
@@ -167,3 +172,30 @@ def test_a_client_that_connects_later_gets_the_last_announcement(
 def test_too_long_ipc_path_is_refused() -> None:
     with pytest.raises(PathTooLong, match="allows 107"):
         ipc_endpoint("/tmp/" + "x" * 110, "n1.peer")
+
+
+def test_only_the_socket_files_of_ended_processes_are_removed() -> None:
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory, ExitStack() as opened:
+
+        def bind(name: str, kind: int = socket.SOCK_DGRAM) -> socket.socket:
+            bound = opened.enter_context(socket.socket(socket.AF_UNIX, kind))
+            bound.bind(f"{directory}/{name}")
+            os.utime(f"{directory}/{name}", (0, 0))
+            return bound
+
+        server = bind("server")
+        bind("client-open")
+        linked = bind("client-linked")
+        linked.connect(server.getsockname())
+        listener = bind("items-open", socket.SOCK_STREAM)
+        listener.listen()
+        bind("client-ended").close()
+        bind("items-ended", socket.SOCK_STREAM).close()
+        bind("n1.client").close()  # a node that starts again binds this name
+
+        remove_abandoned(directory, ("client-", "items-"))
+
+        assert sorted(os.listdir(directory)) == ["client-linked", "client-open", "items-open", "n1.client", "server"]
+        assert select.select([listener], [], [], 0)[0] == []
+        server.sendto(b"answer", linked.getsockname())
+        assert linked.recv(10) == b"answer"

@@ -12,13 +12,14 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import CLIENT
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
-from zcluster.tasks.direct import remove_endpoint
+from zcluster.tasks.direct import CLIENT_NAME, remove_endpoint
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.transport import marks
+from zcluster.transport.datagrams import remove_abandoned
 from zcluster.transport.liveness import ProcessWatch
 
 _CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p.PING, p.BYE})
@@ -89,6 +90,8 @@ class Frontend(PeerSocket):
 
     GONE_NS: Final = 10_000 * MS
     """A disconnected client whose messages have been waiting this long counts as closed."""
+    SWEEP_NS: Final = 5_000 * MS
+    """The socket files of programs that have ended without closing their clients are removed this often."""
 
     def __init__(self, common: Common, backend: Backend, actors: RouterActors) -> None:
         super().__init__(CLIENT, common)
@@ -96,6 +99,7 @@ class Frontend(PeerSocket):
         self.reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
         self._by_identity: dict[bytes, ClientPeer] = {}
         self._peers: dict[int, ClientPeer] = {}  # by client id
+        self._sweep_at: Nanoseconds = 0
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def handle(self, identity: bytes, message: Message) -> None:
@@ -211,6 +215,9 @@ class Frontend(PeerSocket):
         self.reporter.measure_rate(now)
         self.reactor.check_processes()
         shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
+        if now >= self._sweep_at:
+            self._sweep_at = now + self.SWEEP_NS
+            remove_abandoned(self.spec.socket_directory, (CLIENT_NAME, "items-"))
         for peer in list(self._peers.values()):
             self._send_waiting(peer)
             if not peer.unsent:
