@@ -59,6 +59,8 @@ def measure(arguments: list[str], limit_s: float, checkout: Path, inputs: Path, 
     Descendants().adopt()
     scratch = Path(tempfile.mkdtemp(prefix="zcb-"))  # short, because it holds sockets
     try:
+        # Without this file in HOME, Ray queries the clouds' metadata services even if its usage statistics are off.
+        (scratch / "ray_bootstrap_config.yaml").write_text("{}")
         with _time_limit(limit_s), log.open("wb") as output:
             process = subprocess.Popen(
                 [sys.executable, *arguments, scratch / "figures.json"],
@@ -85,8 +87,9 @@ def measure(arguments: list[str], limit_s: float, checkout: Path, inputs: Path, 
 def _environment(scratch: Path, checkout: Path, inputs: Path) -> dict[str, str]:
     """Keep all files in `scratch`, and the user's settings out."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ZCLUSTER_", "RAY_"))}
-    places = dict.fromkeys(("TMPDIR", "RAY_TMPDIR", "XDG_CONFIG_HOME", "ZCLUSTER_SOCKETS"), str(scratch))
+    places = dict.fromkeys(("HOME", "TMPDIR", "RAY_TMPDIR", "XDG_CONFIG_HOME", "ZCLUSTER_SOCKETS"), str(scratch))
     own = {"ZCLUSTER_HOME": str(scratch / "home"), "PYTHONPATH": f"{checkout}:{ROOT}", INPUTS_VARIABLE: str(inputs)}
+    own["XDG_CACHE_HOME"] = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")  # built peers stay there
     return inherited | places | own | RAY_SETTINGS
 
 

@@ -16,6 +16,10 @@ import numpy as np
 import zcluster
 from zcluster.streams import Batch
 
+# By default these libraries report their use to their makers. They read the variables when they are imported.
+os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
+os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
+
 MODEL = "Xenova/all-MiniLM-L6-v2"
 TOKENS_MAX = 256
 

@@ -27,6 +27,17 @@ def missing(backend: str) -> str | None:
     return None
 
 
+@pytest.fixture(scope="module", autouse=True)
+def home_for_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Without this file, Ray queries the clouds' metadata services even if its usage statistics are off."""
+    with pytest.MonkeyPatch.context() as patch:
+        if missing("ray") is None:
+            home = tmp_path_factory.mktemp("home")
+            (home / "ray_bootstrap_config.yaml").write_text("{}")
+            patch.setenv("HOME", str(home))
+        yield
+
+
 @pytest.fixture(scope="module")
 def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], zcluster.Client]]:
     """Gives the client of a backend."""

@@ -11,7 +11,7 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
   `force=True` it kills the worker that runs the task, and no other task is lost.
 * A task has two return values: the outcome, and the place for a large one, which the program fetches only on demand.
 * Ray's callbacks run in a thread that must not call Ray, so they are passed on to a thread of the adapter.
-* A local Ray started here has usage statistics turned off, because Ray would query cloud metadata services for them.
+* A local Ray started here has usage statistics turned off.
 """
 
 from __future__ import annotations
