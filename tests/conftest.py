@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
+import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,6 +24,11 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 # Whoever runs the tests may want colours. What commands print is compared as plain text.
 os.environ.pop("FORCE_COLOR", None)
+
+# Tests put sockets into temporary directories, and the path of a socket may have only 103 bytes on macOS. TMPDIR takes
+# half of them there.
+if len(os.path.realpath(tempfile.gettempdir())) > len("/private/tmp"):
+    tempfile.tempdir = os.environ["TMPDIR"] = os.path.realpath("/tmp")
 
 # No test is judged by the speed of the machine, and each run draws the same examples.
 settings.register_profile(
@@ -61,9 +68,10 @@ def preload_only_dependencies() -> Iterator[None]:
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Where tests run side by side, those that only compute give way to those whose clusters keep time.
 
-    They do so in a thread of low priority: a process could not have its own priority back.
+    They do so in a thread of low priority: a process could not have its own priority back. Only Linux gives each
+    thread a priority.
     """
-    if "PYTEST_XDIST_WORKER" not in os.environ or pyfuncitem.path.parent not in COMPUTING:
+    if sys.platform != "linux" or "PYTEST_XDIST_WORKER" not in os.environ or pyfuncitem.path.parent not in COMPUTING:
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
     with ThreadPoolExecutor(1) as pool:

@@ -20,6 +20,8 @@ ALLOWED_REASONS = ("ray is not installed", NO_DJANGO, LINUX_ONLY)
 
 needs_proc = pytest.mark.skipif(sys.platform != "linux", reason=f"{LINUX_ONLY} /proc on this system")
 """Marks a test that asks Linux for something that psutil does not tell. It runs in both modes there."""
+needs_full_device = pytest.mark.skipif(sys.platform != "linux", reason=f"{LINUX_ONLY} /dev/full on this system")
+"""Marks a test that takes /dev/full for a full disk."""
 
 
 def linux_only(facility: str) -> pytest.MarkDecorator:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.skips import needs_full_device
 from zcluster.cli.history import Teller, sentence
 from zcluster.events import FILE, QUEUE_MAX, EventLog, encode, last_leader, new_event, parse, read, record
 
@@ -79,6 +80,7 @@ def test_a_log_that_serves_writes_in_order_and_all_of_it_when_closed(directory: 
     assert [event["number"] for event in read(directory)] == list(range(500))
 
 
+@needs_full_device
 def test_a_full_disk_is_silent(directory: Path) -> None:
     (directory / FILE).symlink_to("/dev/full")
     record(directory, "lost")

@@ -7,7 +7,6 @@ human-readable text is escaped on output (`zcluster.text.escaping`); only `style
 from __future__ import annotations
 
 import os
-import select
 import shlex
 import sys
 import time
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster import platform
 from zcluster.text.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
@@ -294,9 +294,7 @@ def pause(seconds: float) -> None:
     except (OSError, ValueError, AttributeError):  # nothing that could be closed elsewhere
         time.sleep(seconds)
         return
-    poller = select.poll()
-    poller.register(output, 0)  # errors and hang-ups are reported in any case; a file or /dev/null has none
-    if poller.poll(max(0.0, seconds * 1000)):
+    if platform.wait_for_hang_up(output, seconds):
         raise BrokenPipeError("the output has no reader")
 
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster import platform
 from zcluster.base.problems import text
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
@@ -435,7 +436,7 @@ def dashboard(app: App, port: int, no_open: bool, read_only: bool) -> None:
         sys.stdout.flush()
         app.say("Press Ctrl-C to stop")
         with ExitStack() as pages:
-            if not no_open and not app.json and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
+            if not no_open and not app.json and platform.has_desktop():
                 pages.enter_context(open_browser(server.url))
             server.serve_forever()
 

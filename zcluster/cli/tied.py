@@ -209,7 +209,8 @@ class Keeper:
         self._waits_for_lock = False
         with suppress(ConnectionError):  # a signal has ended it: `wait` reports that
             self._link.sendall(json.dumps({**environment, **_descendants.environment}).encode())
-            self._link.shutdown(socket.SHUT_WR)
+            with suppress(OSError):  # on macOS, ENOTCONN if the command has died
+                self._link.shutdown(socket.SHUT_WR)
             if failure := self._link.recv(16):
                 raise OSError(int(failure), os.strerror(int(failure)))
 

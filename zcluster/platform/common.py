@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import math
 import os
 import select
 import signal
 import sys
+import termios
 import time
 from _thread import allocate_lock
 from collections.abc import Callable, Mapping, Sequence
@@ -117,6 +119,46 @@ def readable(descriptor: int, timeout_s: float | None = 0.0) -> bool:
     poller = select.poll()
     poller.register(descriptor, select.POLLIN)
     return bool(poller.poll(None if timeout_s is None else poll_ms(timeout_s)))
+
+
+def wait_for_hang_up(descriptor: int, timeout_s: float) -> bool:
+    """Wait until a pipe, socket or terminal has lost its other end, and return whether it has. A file never does."""
+    poller = select.poll()
+    poller.register(descriptor, select.POLLHUP)  # with an empty mask, macOS would report nothing
+    give_up_at = time.monotonic() + timeout_s
+    while True:
+        left_s = max(0.0, give_up_at - time.monotonic())
+        wait_s = min(left_s, HANG_UP_WAIT_S_MAX or left_s)
+        for _, events in poller.poll(poll_ms(wait_s)):
+            if events & select.POLLNVAL and _is_open(descriptor):  # macOS cannot poll devices, such as /dev/null
+                time.sleep(left_s)
+                return False
+            return True
+        if wait_s >= left_s:
+            return False
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.fstat(descriptor)
+    except OSError:
+        return False
+    return True
+
+
+def unread_bytes(write_end: int) -> int:
+    """Return the number of bytes that have been written to a pipe and not read yet. Raises: OSError."""
+    if sys.platform == "darwin":  # there FIONREAD counts only at the other end
+        return os.fstat(write_end).st_size
+    else:
+        count = bytearray(4)
+        fcntl.ioctl(write_end, termios.FIONREAD, count)
+        return int.from_bytes(count, sys.byteorder)
+
+
+def has_desktop() -> bool:
+    """Whether a browser would open a window of its own, and not take over the terminal."""
+    return sys.platform == "darwin" or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
 
 
 def fence() -> None:

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import zcluster
+from tests.skips import needs_full_device
 
 
 def zcluster_process(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
@@ -55,6 +56,7 @@ def test_closed_reader() -> None:
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("asked", ["--help", "version"])
+@needs_full_device
 def test_full_disk_behind_stdout(unbuffered: str, asked: str) -> None:
     environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     with open("/dev/full", "w") as full:
@@ -64,6 +66,7 @@ def test_full_disk_behind_stdout(unbuffered: str, asked: str) -> None:
 
 
 @pytest.mark.parametrize("unbuffered", ["", "1"])
+@needs_full_device
 def test_json_error_onto_full_disk(unbuffered: str) -> None:
     environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     with open("/dev/full", "w") as full:

@@ -24,6 +24,7 @@ import zmq
 
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
+from tests.skips import needs_full_device
 from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, load_spec, save_spec
 from zcluster.errors import Closed, Conflict, Unpicklable, WorkerDied
@@ -598,6 +599,7 @@ def test_deliberate_kills_charge_nobody(tmp_path: Path, short_directory: str) ->
 
 
 @pytest.mark.slow
+@needs_full_device
 def test_a_worker_that_cannot_write_its_record_says_why_and_works_once_it_can(
     tmp_path: Path, short_directory: str
 ) -> None:

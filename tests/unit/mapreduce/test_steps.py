@@ -27,6 +27,7 @@ import numpy as np
 import pytest
 
 from tests.depth import SEED, deep
+from tests.skips import needs_full_device
 from zcluster.errors import InvalidInput, StorageError, Unpicklable, WrongType
 from zcluster.mapreduce import batches, codec, files, functions, job, shuffle
 from zcluster.mapreduce.batches import Batch, Batches
@@ -423,6 +424,7 @@ def test_a_failure_of_the_reducer_or_combiner_names_the_key(run, error: type[Exc
         assert raised.value.__notes__ == [f"while {verb} the key 'k'"]
 
 
+@needs_full_device
 def test_a_full_disk_says_what_to_do(run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files._NewFile, "__init__", lambda self, path, mode: io.FileIO.__init__(self, "/dev/full", "w"))
     with pytest.raises(StorageError, match="No space left on device; free some space") as raised:

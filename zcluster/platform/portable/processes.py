@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.errors import NotSupported
 from zcluster.platform import common
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     import psutil
 
 _T = TypeVar("_T")
+_FRAMEWORK_PROGRAM: Final = ".app/Contents/MacOS/"
+_LAUNCHER_VARIABLE: Final = "__PYVENV_LAUNCHER__"
 
 
 @functools.cache
@@ -103,8 +105,15 @@ def process_ids() -> list[int]:
 
 
 def command_line(pid: int) -> list[str]:
-    """The arguments of a process; none if they cannot be read."""
-    return _ask(pid, lambda process: process.cmdline(), [])
+    """The arguments of a process; none if they cannot be read.
+
+    In a framework build for macOS, `python` is a launcher: it replaces itself by the program in the framework, and
+    puts that program's path first. Only the launcher's path tells the virtual environment, so it is put back.
+    """
+    arguments: list[str] = _ask(pid, lambda process: process.cmdline(), [])
+    if arguments and _FRAMEWORK_PROGRAM in arguments[0]:
+        arguments[0] = environment_of(pid, _LAUNCHER_VARIABLE).get(_LAUNCHER_VARIABLE, arguments[0])
+    return arguments
 
 
 def environment_of(pid: int, prefix: str = "") -> dict[str, str]:

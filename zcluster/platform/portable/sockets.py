@@ -56,11 +56,8 @@ class MessageSocket(socket.socket):
         return self.sendmsg([data], (), flags)
 
     def sendmsg(self, buffers: Iterable[Any], ancdata: Iterable[Any] = (), flags: int = 0, _: Any = None, /) -> int:
-        if flags & socket.MSG_DONTWAIT:  # macOS ignores that flag when it sends
-            poller = select.poll()
-            poller.register(self, select.POLLOUT)
-            if not poller.poll(0):
-                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+        if flags & socket.MSG_DONTWAIT and not self._has_room(timeout_ms=0):  # macOS ignores that flag when it sends
+            raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         message = b"".join(buffers)
         size, attached = len(message), _descriptors(ancdata)
         if size <= _INLINE_MAX:
@@ -74,9 +71,26 @@ class MessageSocket(socket.socket):
 
     def _send_cell(self, size: int, inline: bytes, attached: list[int], flags: int) -> None:
         cell = (size.to_bytes(_SIZE_BYTES, "little") + inline).ljust(CELL_BYTES, b"\0")
-        if super().sendmsg([cell], _rights(attached), flags | SEND_FLAGS) != CELL_BYTES:
+        if self._send_when_there_is_room(cell, attached, flags) != CELL_BYTES:
             self.shutdown(socket.SHUT_RDWR)
             raise ConnectionAbortedError(errno.ECONNABORTED, "the system has sent only a part of a message")
+
+    def _send_when_there_is_room(self, cell: bytes, attached: list[int], flags: int) -> int:
+        """If a socket is full, macOS refuses a message with descriptors as too long, instead of waiting for room."""
+        while True:
+            try:
+                return super().sendmsg([cell], _rights(attached), flags | SEND_FLAGS)
+            except OSError as error:
+                if error.errno != errno.EMSGSIZE or not attached:
+                    raise
+            if flags & socket.MSG_DONTWAIT or not self.getblocking():
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
+            self._has_room(timeout_ms=None)
+
+    def _has_room(self, timeout_ms: int | None) -> bool:
+        poller = select.poll()
+        poller.register(self, select.POLLOUT)
+        return bool(poller.poll(timeout_ms))
 
     def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
         return self.recvmsg(bufsize, 0, flags)[0]

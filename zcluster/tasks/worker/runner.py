@@ -15,14 +15,12 @@ from __future__ import annotations
 
 import atexit
 import ctypes
-import fcntl
 import gc
 import os
 import select
 import signal
 import socket
 import sys
-import termios
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -215,7 +213,7 @@ class Runner:
         if flags & DIRECT and result_buffers is None and self._answers is not None:
             # Answer first, because the client is waiting; but never ahead of output that the task has written.
             quiet = (
-                not (output_reads % 2 or _unread_bytes(1) or _unread_bytes(2))
+                not (output_reads % 2 or platform.unread_bytes(1) or platform.unread_bytes(2))
                 and self._progress.output_reads() == output_reads
             )
             if quiet and self._answers.send(client, number, status, payload):
@@ -296,13 +294,6 @@ def _end_waiting() -> None:
     is_waiting = False
     if on_work is not None:
         on_work()
-
-
-def _unread_bytes(stream: int) -> int:
-    """Return the number of bytes in an output pipe that the worker has not read."""
-    count = bytearray(4)
-    fcntl.ioctl(stream, termios.FIONREAD, count)
-    return int.from_bytes(count, "little")
 
 
 _libc: Final = ctypes.CDLL(None)
