@@ -49,6 +49,7 @@ class _Claims(Generic[Guarded]):
     """The turns that were acquired through one object. Each thread or task has its own; objects may be shared."""
 
     _in_loop: ClassVar[bool] = False
+    _advice_on_threads: ClassVar[str] = ""
 
     def __init__(
         self, client: HasKV, queue: Queue, ttl: float, who: str | None = None, timeout: float | None = None
@@ -135,7 +136,7 @@ class _Claims(Generic[Guarded]):
         if holding is None:
             raise Conflict(
                 f"{self._queue.name} is not held here: a turn belongs to the thread or task that called acquire, "
-                "and ends with it"
+                f"and ends with it{self._advice_on_threads}"
             )
         return holding
 
@@ -160,7 +161,9 @@ class _Claims(Generic[Guarded]):
         same_object = any(one.handle() is self for one in own)
         if same_object or len(own) >= (queue.capacity if isinstance(queue, SemaphoreQueue) else 1):
             error = Conflict if same_object or deadline == math.inf else HeldByCaller
-            raise error(f"{own[0].queue.name} is held by this thread or task already; release it first")
+            raise error(
+                f"{own[0].queue.name} is held by this thread or task already; release it first{self._advice_on_threads}"
+            )
 
     def _acquire(
         self, owner: Owner, value: str, timeout: float | None, blocking: bool, deadline: float
@@ -240,7 +243,9 @@ class Holder(_Claims["Transaction"]):
         return run(self._client.kv, self._queue.holders(), time.monotonic() + timeout)
 
     def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
-        deadline = self._deadline(timeout, blocking)
+        return self._take_until(self._deadline(timeout, blocking), value, timeout, blocking)
+
+    def _take_until(self, deadline: float, value: str, timeout: float | None, blocking: bool) -> int | None:
         steps = self._acquire(self._caller(), value, timeout, blocking, deadline)
         with _marked_as_in_line(self._queue):
             return run(self._client.kv, steps, deadline if blocking else math.inf)

@@ -2,21 +2,75 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from types import TracebackType
-from typing import Literal, overload
+from typing import Any, Literal, overload
 
 from zcluster.client.requests import text
 from zcluster.client.shield import shielded, shielded_with_undo
+from zcluster.coordination.any_thread import ObjectOwner
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.claims import Holder, check_kind, holder_name
+from zcluster.coordination.holdings import Holding
+from zcluster.coordination.owners import Owner
 from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue, leader
 from zcluster.coordination.steps import next_state, run
-from zcluster.errors import LeaseExpired
+from zcluster.errors import Conflict, LeaseExpired, Timeout
 
 
 class BaseLock(Holder):
     """The calls of `Lock`, `Semaphore` and both sides of a `ReadWriteLock`."""
+
+    _advice_on_threads = (
+        ". If one thread acquires the lock and another releases it, as in a FastAPI dependency, "
+        "create it with thread_local=False"
+    )
+    _owner: ObjectOwner | None = None
+
+    def __init__(
+        self, client: HasKV, queue: Queue, ttl: float, who: str | None, timeout: float | None, thread_local: bool
+    ) -> None:
+        super().__init__(client, queue, ttl, who, timeout)
+        if not thread_local:
+            self._owner = ObjectOwner()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_owner": copy.copy(self._owner)}
+
+    def _caller(self) -> Owner:
+        return self._owner or super()._caller()
+
+    def _holding(self, owner: Owner) -> Holding:
+        if self._owner is not None and self._find(owner) is None:
+            raise Conflict(f"{self._queue.name} is not held through this object; acquire it first")
+        return super()._holding(owner)
+
+    def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
+        if self._owner is None:
+            return super()._take(value, timeout, blocking)
+        deadline = self._deadline(timeout, blocking)
+        if not self._owner.enter(deadline):
+            if not blocking:
+                return None
+            raise Timeout(f"{self._queue.name} was not free within {self._seconds(timeout):g} s; this object has it")
+        token = None
+        try:
+            token = self._take_until(deadline, value, timeout, blocking)
+        finally:
+            if token is None:
+                self._owner.leave()
+        return token
+
+    def _give_back(self) -> None:
+        if self._owner is None:
+            super()._give_back()
+            return
+        self._holding(self._owner)
+        try:
+            super()._give_back()
+        finally:
+            self._owner.leave()
 
     @overload
     def acquire(self, timeout: float | None = None, *, blocking: Literal[True] = True) -> int: ...
@@ -73,15 +127,24 @@ class Lock(BaseLock):
     """
 
     def __init__(
-        self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
+        self,
+        client: HasKV,
+        name: str,
+        ttl: float = 10,
+        *,
+        who: str | None = None,
+        timeout: float | None = None,
+        thread_local: bool = True,
     ) -> None:
         """Refer to the lock with this name.
 
         Args:
             who: The holder's name in `holders` and in errors. By default, the program and its process id.
             timeout: The longest wait of `with` and `acquire`, in seconds. By default there is no limit.
+            thread_local: If False, a turn belongs to this object, as with `threading.Lock`: any thread may use and
+                release it, it outlasts its thread, and a second `acquire` of the object waits for the release.
         """
-        super().__init__(client, Queue("lock", name), ttl, who, timeout)
+        super().__init__(client, Queue("lock", name), ttl, who, timeout, thread_local)
 
 
 class ReadWriteLock:
@@ -96,12 +159,19 @@ class ReadWriteLock:
     """
 
     def __init__(
-        self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
+        self,
+        client: HasKV,
+        name: str,
+        ttl: float = 10,
+        *,
+        who: str | None = None,
+        timeout: float | None = None,
+        thread_local: bool = True,
     ) -> None:
         """See Lock for the arguments."""
         check_kind(client, "ReadWriteLock", in_loop=False)
-        self.read = BaseLock(client, ReadWriteQueue(name, writes=False), ttl, who, timeout)
-        self.write = BaseLock(client, ReadWriteQueue(name, writes=True), ttl, who, timeout)
+        self.read = BaseLock(client, ReadWriteQueue(name, writes=False), ttl, who, timeout, thread_local)
+        self.write = BaseLock(client, ReadWriteQueue(name, writes=True), ttl, who, timeout, thread_local)
 
 
 class Semaphore(BaseLock):
@@ -119,9 +189,10 @@ class Semaphore(BaseLock):
         *,
         who: str | None = None,
         timeout: float | None = None,
+        thread_local: bool = True,
     ) -> None:
         """See Lock for the other arguments."""
-        super().__init__(client, SemaphoreQueue(name, limit), ttl, who, timeout)
+        super().__init__(client, SemaphoreQueue(name, limit), ttl, who, timeout, thread_local)
 
 
 class Election(Holder):

@@ -7,6 +7,7 @@ import sys
 import threading
 from typing import Any
 
+from zcluster.coordination.any_thread import ObjectOwner
 from zcluster.transport import liveness
 
 Owner = object
@@ -35,6 +36,8 @@ def calling_task() -> asyncio.Task[Any] | None:
 
 def has_ended(owner: Owner) -> bool:
     """The main thread counts as running until the program ends."""
+    if isinstance(owner, ObjectOwner):
+        return False
     if asyncio.isfuture(owner):
         return owner.done()
     if (dead := getattr(owner, "dead", None)) is not None:  # a greenlet

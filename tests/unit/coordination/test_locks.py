@@ -183,6 +183,45 @@ def test_not_reentrant_and_each_thread_has_its_own_turn(store: Store, threads: T
         assert not threads.submit(lambda: lock.held).result()
 
 
+def test_a_lock_of_an_object_outlasts_its_thread_and_any_thread_releases_it(store: Store) -> None:
+    lock = Lock(Client(store), "l", thread_local=False)
+    thread = threading.Thread(target=lock.acquire)
+    thread.start()
+    thread.join()
+    with pytest.raises(Timeout):
+        Lock(Client(store), "l").acquire(0.3)  # long enough for the guard, which releases the locks of ended threads
+    assert lock.held
+    assert lock.acquire(blocking=False) is None
+    assert not copy.copy(lock).held
+    assert lock.transaction().commit()
+    lock.release()
+    with pytest.raises(Conflict, match="not held through this object"):
+        lock.release()
+    with lock:
+        assert lock.held
+
+
+def test_an_object_gets_no_new_turn_before_its_lost_one_is_released(store: Store) -> None:
+    client = Client(store)
+    lock = Lock(client, "l", thread_local=False)
+    first = lock.acquire()
+    client.kv.backend.held[0].expire()
+    with pytest.raises(Timeout):
+        lock.acquire(0.05)
+    with pytest.raises(LeaseExpired):
+        lock.release()
+    with lock as second:
+        assert second > first
+
+
+def test_errors_about_threads_name_the_option(store: Store, threads: ThreadPoolExecutor) -> None:
+    lock = Lock(Client(store), "l")
+    with lock:
+        for call in (lock.acquire, threads.submit(lock.release).result):
+            with pytest.raises(Conflict, match="thread_local=False"):
+                call()
+
+
 def test_semaphore_lets_so_many_in(store: Store, threads: ThreadPoolExecutor) -> None:
     semaphore = Semaphore(Client(store), "s", 2)
     inside, most = [0], [0]
