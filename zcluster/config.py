@@ -87,7 +87,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     segment_bytes: int = 16 << 20
     sessions_max: int = 10_000
     transaction_ops_max: int = 1_000  # comparisons and operations of one transaction
-    leases_max: int = 100_000  # and as many keys with a ttl of their own
+    leases_max: int = 100_000  # before cluster version 6, also the limit of keys with a ttl
+    ttl_keys_max: int = 0  # keys with a ttl of their own; 0: only the quota bounds them
     lease_keys_max: int = 10_000  # keys bound to one lease: they are deleted in one step
     history_changes: int = 100_000  # the last changes of keys, for watchers; also bounded by checkpoint_bytes
     watchers_max: int = 10_000
@@ -100,6 +101,20 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     attempts_max: int = 3  # starts of one task whose worker died under it
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
 
+
+REPLAYED_LIMITS: Final = (
+    "key_bytes_max",
+    "value_bytes_max",
+    "sessions_max",
+    "transaction_ops_max",
+    "leases_max",
+    "lease_keys_max",
+)
+"""The settings whose first values decide the results of a cluster's log, until an entry changes them.
+
+In `cluster.json`, `settings` keeps these first values for good, and later ones are under `changed_limits`. Releases
+before cluster version 6 ignore that field, so they too replay the log as it was first applied.
+"""
 
 # Phases of a node's life, each written down before the next one begins. Whether it votes is the log's business.
 FRESH: Final = "fresh"  # joins later than the first ones; its store may still have to be made
@@ -114,6 +129,14 @@ class NodeSpec(msgspec.Struct, frozen=True):
     name: str
     replica_id: int
     phase: str = MEMBER
+
+
+class DueRestart(msgspec.Struct, frozen=True):
+    """A process that was started before a setting changed, and reads that setting only at its start."""
+
+    process: str
+    pid: int
+    setting: str
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -133,8 +156,21 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     created: bool = False  # True once every replica's store exists: from then on a missing one is an error
     balance_paths: tuple[str, ...] = ()  # where to look for the module of a user's balancing policy
     worker_numbers: dict[str, int] = {}  # the exceptions that scaling has made; see `worker_number`
+    initial_limits: dict[str, int] = {}  # the first values of those REPLAYED_LIMITS that have changed since
+    due_restarts: tuple[DueRestart, ...] = ()  # an entry counts for as long as its pid runs
     ephemeral: bool = False
     directory: str = ""
+
+    @property
+    def initial_settings(self) -> Settings:
+        """The settings for a state machine that is to apply the cluster's log; see `REPLAYED_LIMITS`."""
+        return msgspec.structs.replace(self.settings, **self.initial_limits)
+
+    def with_settings(self, settings: Settings) -> ClusterSpec:
+        """Return the description with other settings, and with the same `initial_settings` for the log."""
+        initial = {name: getattr(self.initial_settings, name) for name in REPLAYED_LIMITS}
+        changed = {name: value for name, value in initial.items() if value != getattr(settings, name)}
+        return msgspec.structs.replace(self, settings=settings, initial_limits=changed)
 
     @property
     def path(self) -> Path:
@@ -226,6 +262,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "sessions_max": (16, 1_000_000),
     "transaction_ops_max": (1, 16_384),
     "leases_max": (1, 1_000_000),
+    "ttl_keys_max": (0, 1_000_000_000),
     "lease_keys_max": (1, 100_000),
     "history_changes": (16, 10_000_000),
     "watchers_max": (1, 1_000_000),
@@ -239,6 +276,11 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "worker_memory_bytes": (0, 1 << 50),
 }
 _CHOICES: Final[dict[str, tuple[str, ...]]] = {"engine": ENGINES, "transport": TRANSPORTS}
+
+
+def highest_value(setting: str) -> int:
+    """Return the highest value that a numeric setting may have."""
+    return _RANGES[setting][1]
 
 
 def _check_balance(balance: object) -> None:
@@ -451,7 +493,18 @@ def is_saved(spec: ClusterSpec) -> bool:
 
 
 def _encode(spec: ClusterSpec) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(spec), indent=2)
+    stored = msgspec.to_builtins(spec)
+    initial_limits = stored.pop("initial_limits")
+    stored["changed_limits"] = {name: getattr(spec.settings, name) for name in initial_limits}
+    stored["settings"].update(initial_limits)
+    return msgspec.json.format(msgspec.json.encode(stored), indent=2)
+
+
+def _decode(text: str) -> ClusterSpec:
+    """Reverse `_encode`. Raises: msgspec.MsgspecError, TypeError."""
+    spec = msgspec.json.decode(text, type=ClusterSpec)
+    changed_limits = msgspec.convert(msgspec.json.decode(text).get("changed_limits", {}), dict[str, int])
+    return spec.with_settings(msgspec.structs.replace(spec.settings, **changed_limits))
 
 
 def decode_text(raw: bytes) -> str:
@@ -515,7 +568,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         text = decode_text(raw)
         if int(msgspec.json.decode(text).get("format", 0)) > FORMAT:
             raise FormatTooNew(f"{path} was written by a newer zcluster; upgrade zcluster to use this cluster")
-        spec = msgspec.json.decode(text, type=ClusterSpec)
+        spec = _decode(text)
     except (msgspec.MsgspecError, AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidInput(
             f"{path} is damaged ({error}); restore it from a copy, or discard the cluster with its data: "

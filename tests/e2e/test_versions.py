@@ -1,6 +1,7 @@
 """Upgrades: nodes of old and of new code side by side, and what either has stored.
 
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
+In version 6, limits change in the checkpoint and in the log, which also has writes that they refused.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
         expected |= {"month": b"30 days", "leased": b"yes", "both": b"1"}
     if version > 3:
         expected |= {"visits": b"2", "renewed": b"kept"}
+    if version > 5:
+        expected |= {"short": bytes(2000), "third": b"ttl", "fourth": b"ttl"}
     for number in range(2):  # the second time from what the new code has written
         up(name, {})
         try:
@@ -56,6 +59,9 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                         client.kv.put("large", bytes(1 << 20))
                 if version > 4:
                     check_stored_streams(client)
+                if version > 5:
+                    with pytest.raises(zcluster.LimitReached, match="ttl_keys_max"):
+                        client.kv.put("fifth", b"", ttl=60)
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
@@ -143,6 +149,21 @@ def test_streams_name_the_nodes_to_restart_until_all_know_version_5(monkeypatch:
         with pytest.raises(zcluster.LimitReached, match="streams_max"):
             client.stream("second").append(b"")
         assert cluster.verify()["equal"]
+
+
+def test_only_the_quota_bounds_keys_with_a_ttl_once_all_know_version_6(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OLDER_VERSION", "5")
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
+    with zcluster.LocalCluster(nodes=2, workers=0, leases_max=1) as cluster, cluster.connect() as client:
+        client.kv.put("first", b"", ttl=DAY_S)
+        for node in cluster.nodes:
+            with pytest.raises(zcluster.LimitReached, match="leases_max"):
+                client.kv.put("refused", b"", ttl=DAY_S)
+            (cluster.directory / f"{node}.new").touch()
+            cluster.restart(node)
+        cluster.wait_healthy()
+        client.kv.put("second", b"", ttl=DAY_S)
+        assert list(client.kv.list("")) == ["first", "second"] and cluster.verify()["equal"]
 
 
 LATE = """

@@ -167,7 +167,7 @@ def listing_of_many_moments(patch: Patch) -> None:
 
 def quota_ignored(patch: Patch) -> None:
     """Writes go on beyond the quota."""
-    patch.setattr(Quota, "refusal", lambda self, growth_bytes: None)
+    patch.setattr(Quota, "refusal", lambda self, growth_bytes, version: None)
 
 
 def progress_overstated(patch: Patch) -> None:

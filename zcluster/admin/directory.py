@@ -6,6 +6,7 @@ This module starts no process; see `access`.
 from __future__ import annotations
 
 import os
+import shlex
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
@@ -22,23 +23,9 @@ from zcluster.errors import Conflict, Error, InvalidInput, NoPermission, NotRunn
 from zcluster.system import deployments, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ports import allocate
+from zcluster.system.setting_changes import NEVER, WHILE_STOPPED, check_preferred, with_changes
 
-CHANGEABLE: Final = frozenset(
-    {
-        "balance",
-        "workers",
-        "durability",
-        "checkpoint_bytes",
-        "checkpoint_seconds",
-        "verify_seconds",
-        "preferred_leader",
-        "group",
-        "watchers_max",
-        "quota_bytes",
-        "streams_max",
-        "streams_bytes_max",
-    }
-)
+CHANGEABLE: Final = frozenset(Settings.__struct_fields__) - {"nodes", *NEVER}
 """Settings that can change while a cluster is stopped. The others define the meaning of its data, or its voters."""
 
 _PARTS: Final = ("run", "logs", "data", "keys")
@@ -188,13 +175,6 @@ def _sync_parents(path: Path) -> None:
             config.sync_directory(parent)
 
 
-def check_preferred(settings: Settings, nodes: tuple[NodeSpec, ...]) -> None:
-    """Raises: InvalidInput, if the preferred leader is no node."""
-    names = [node.name for node in nodes]
-    if settings.preferred_leader and settings.preferred_leader not in names:
-        raise InvalidInput(f"preferred_leader is {settings.preferred_leader}, but the nodes are {', '.join(names)}")
-
-
 def _make_keys(path: Path) -> None:
     """Create the key pair as two Z85 lines: public, secret. Only the cluster's processes can read it."""
     import zmq
@@ -202,11 +182,14 @@ def _make_keys(path: Path) -> None:
     public, secret = zmq.curve_keypair()
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(public + b"\n" + secret + b"\n")
+        file.flush()
+        platform.sync(file.fileno())
+    config.sync_directory(path.parent)
 
 
 def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """Return the given settings that differ from the cluster's: name -> (current, given). Raises: InvalidInput."""
-    make_settings(**given)
+    make_settings(**{**msgspec.structs.asdict(settings), **given})
     if given.get("accept_quorum"):
         config.check_accept_quorum(msgspec.structs.replace(settings, **given))
     return {k: (getattr(settings, k), v) for k, v in given.items() if getattr(settings, k) != v}
@@ -217,26 +200,41 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
     listed = ", ".join(
         f"{name} is {_said(name, now)}, not {_said(name, asked)}" for name, (now, asked) in sorted(different.items())
     )
-    safe = running and set(different) <= CHANGEABLE
-    command = f"{config.command(spec.path)} down"
+    command = config.command(spec.path)
+    fixed = {name: asked for name, (_, asked) in sorted(different.items()) if name in NEVER}
     if set(different) <= {"nodes", "workers"}:
         up = "" if running else f"{config.command(spec.path)} up, then "
         counts = {name: asked for name, (_, asked) in different.items()}
         advice = f"to change that: {up}{config.command(spec.path)} scale {scale_arguments(**counts)}"
-    elif safe:
-        advice = f"stop it first ({command}), then run `up` with the new value"
-    elif set(different) <= {"engine", "accept_quorum", "nodes"}:
-        flags = " ".join(f"--{name.replace('_', '-')} {asked}" for name, (_, asked) in sorted(different.items()))
-        up = "" if running else f"{config.command(spec.path)} up, then "
+    elif fixed:
+        if "nodes" in different:
+            fixed["nodes"] = different["nodes"][1]
+        reasons = " and ".join(f"{name} cannot change, because {NEVER[name]}" for name in fixed if name in NEVER)
+        flags = " ".join(f"--{name.replace('_', '-')} {asked}" for name, asked in fixed.items())
+        up = "" if running else f"{command} up, then "
         advice = (
-            f"use another name, or move its data to a new cluster: {up}{config.command(spec.path)} backup FILE, then "
-            f"{config.program()} -c NEW_NAME restore FILE {flags}"
+            f"use another name, or move its data to a new cluster: {up}{command} backup FILE, then "
+            f"{config.program()} -c NEW_NAME restore FILE {flags} ({reasons})"
         )
     else:
-        advice = f"use another name, or discard it and its data: {command} --purge"
+        with_changes(spec, {name: asked for name, (_, asked) in different.items()})
+        steps = [set_command(command, name, asked) for name, (_, asked) in sorted(different.items())]
+        advice = f"to change that: {'; '.join(steps)}"
+        reasons = " and ".join(WHILE_STOPPED[name] for name in sorted(different) if name in WHILE_STOPPED)
+        if reasons:
+            advice = f"{reasons}, so stop it first: {command} down; {'; '.join(steps)}; {command} up"
     raise Conflict(
         f"cluster {spec.name!r} {'is running' if running else 'exists'} with different settings: {listed}; {advice}"
     )
+
+
+def set_command(command: str, setting: str, value: Any) -> str:
+    """Return the command that gives a setting this value, ready to paste.
+
+    >>> set_command("zcluster", "preferred_leader", "")
+    "zcluster config set preferred_leader ''"
+    """
+    return f"{command} config set {setting} {shlex.quote(str(value))}"
 
 
 def scale_arguments(nodes: int | None = None, workers: int | None = None) -> str:
@@ -252,7 +250,7 @@ def _said(name: str, value: Any) -> str:
     return "a majority" if name == "accept_quorum" and not value else repr(value)
 
 
-def _balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...]:
+def balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...]:
     """Return where to look for a user's policy: where this process would if it names one, and where it was before."""
     stored = spec.settings.balance if spec is not None else Settings().balance
     if (given or stored) in config.BALANCERS:
@@ -274,7 +272,7 @@ def check_balance(given: Mapping[str, Any], spec: ClusterSpec | None = None) -> 
     if "balance" in given and make_settings(balance=given["balance"]).balance not in config.BALANCERS:
         from zcluster.tasks.balancing import check_policy
 
-        check_policy(given["balance"], _balance_paths(spec, given["balance"]))
+        check_policy(given["balance"], balance_paths(spec, given["balance"]))
 
 
 def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
@@ -286,25 +284,27 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
     different = differences(spec.settings, given)
     if not set(different) <= CHANGEABLE:
         refuse_differences(spec, {k: v for k, v in different.items() if k not in CHANGEABLE}, running=False)
-    settings = make_settings(**{**msgspec.structs.asdict(spec.settings), **given})
+    changed = with_changes(spec, given)
+    settings = changed.settings
     if settings.group:
         permissions.group_id(settings.group)
     prepared = msgspec.structs.replace(
-        spec,
-        settings=settings,
+        changed,
+        due_restarts=(),
+        ports=spec.ports if settings.transport == "tcp" else {},
         socket_directory=str(config.socket_directory(spec.path, settings.group)),
         place=config.place_of(spec.path),
-        balance_paths=_balance_paths(spec, given.get("balance")),
+        balance_paths=balance_paths(spec, given.get("balance")),
         worker_numbers={},
     )
-    if given.get("preferred_leader"):
-        check_preferred(prepared.settings, spec.nodes)
     try:
         for part in _PARTS:
             (spec.path / part).mkdir(mode=0o700, exist_ok=True)
         for of_last_run in ("owner", "wishes"):
             (spec.path / "run" / of_last_run).unlink(missing_ok=True)
         if prepared.settings.transport == "tcp":
+            if spec.settings.transport != "tcp":
+                _make_keys(spec.path / "keys" / "cluster.key")
             prepared = msgspec.structs.replace(prepared, ports=allocate(prepared))
         if spec.settings.group:  # closed first: an interruption must not leave the previous group admitted
             _set_group(spec.path, "")

@@ -53,6 +53,7 @@ class OtherSettings(TypedDict, total=False):
     sessions_max: int
     transaction_ops_max: int
     leases_max: int
+    ttl_keys_max: int
     lease_keys_max: int
     history_changes: int
     watchers_max: int

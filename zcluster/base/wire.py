@@ -24,7 +24,7 @@ import msgspec
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
-VERSION: Final = 5
+VERSION: Final = 6
 """The newest *cluster version* that this code knows. The version fixes what replicas apply and store.
 
     1   put, get, delete, cas, append, list
@@ -32,6 +32,7 @@ VERSION: Final = 5
     3   revisions of values, transactions, leases, watches
     4   listings of one revision, count, delete_prefix, ttls that outlast leaders and can be renewed, the quota
     5   streams, and the files that hold their segments
+    6   limits that change through the log; `leases_max` no longer bounds keys with a ttl
 
 A cluster begins at version 1. Its leader raises the version through a log entry once every member has reported that
 it knows the new one. Older code stops at that entry instead of applying what it does not understand. Any change to the
@@ -105,6 +106,7 @@ OP_TICK: Final = 31  # [31, from_ms, to_ms, serial] -> None. Advances the ttl cl
 OP_IDLE: Final = 32  # [32, lease]                  -> None. The lease is not kept alive, and gets a deadline
 OP_RESUME: Final = 33  # [33, lease]                -> None. The lease is kept alive again
 OP_QUOTA: Final = 34  # [34, bytes]                 -> None. Sets the quota; 0: none
+OP_LIMITS: Final = 35  # [35, limit, ...]           -> None. Sets the limits of `machines.kv.limits.LoggedLimits`
 OP_HASH: Final = 16  # [16]                         -> [applied index, revision, state hash]; for tests and checks
 OP_INDEX: Final = 90  # [90]                        -> [applied index, revision]; linearizable: covers what is answered
 OP_MARK: Final = 91  # [91]                         -> applied index; changes nothing; every replica digests its state

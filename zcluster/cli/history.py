@@ -263,6 +263,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "transfer_failed": lambda e: f"did not take over: {e['reason']}",
     "peer_exited": lambda e: f"noticed that {e['peer']} exited",
     "membership": _membership,
+    "setting_changed": lambda e: f"{e['setting']} changed from {e['previous']!r} to {e['value']!r}",
     "change_asked": lambda e: f"requested: {e['what']}",
     "change_done": lambda e: f"done: {e['what']}, in {e['seconds']:.1f} s",
     "change_not_done": lambda e: str(e["reason"]),

@@ -45,7 +45,7 @@ class Lookup:
             self.endpoints,
             self.spec.cluster_id,
             random_number,
-            advice=f"{command(self.spec.path)} status",
+            command=command(self.spec.path),
             reason=self._why_silent,
             frames_in_flight=frames_in_flight,
         )

@@ -90,7 +90,8 @@ UNKNOWN: Final = (
 )
 LOST_SESSION: Final = (
     "the cluster no longer knows this client's session, and an earlier attempt of the write was not answered: it may "
-    "have been applied. Read the key or the stream to find out"
+    "have been applied. Read the key or the stream to find out. A session is forgotten after an idle hour, or when "
+    "there are too many. To raise that limit: zcluster config set sessions_max N"
 )
 REPLACED: Final = (
     "the cluster was removed before the write was answered, and another one made in its place: the write may have been "
@@ -278,7 +279,7 @@ class ClientSession:
         new_nonce: Returns a fresh random number from 1 to 2**63 - 1, to register a session with.
         frames_in_flight: The limit on unanswered frames, for writes and for the reads of each consistency. Fewer make
             larger frames.
-        advice: The command that diagnoses the cluster, for error messages.
+        command: How to call zcluster for this cluster, for the advice in error messages.
         reason: Returns a sentence on why no node answers, or "" if that is not known; for error messages.
         frame_ops, frame_bytes: The limits of a frame. A larger operation or pipeline is sent alone.
 
@@ -297,7 +298,7 @@ class ClientSession:
         cluster_id: str,
         new_nonce: Callable[[], int],
         *,
-        advice: str = "zcluster status",
+        command: str = "zcluster",
         reason: Callable[[], str] = str,
         frames_in_flight: int = FRAMES_IN_FLIGHT,
         frame_ops: int = 1_000,
@@ -315,7 +316,7 @@ class ClientSession:
         self.standing = StandingRequests(self._attempts)
         self._hold_until: Nanoseconds = 0  # no new write frame is sent before this time
         self._next_deadline: Nanoseconds = 0
-        self._advice = advice
+        self._command = command
         self._reason = reason
         self._complaint = ""  # a node's latest reason for a refusal; cleared by a new leader
         self._closed = False
@@ -470,7 +471,11 @@ class ClientSession:
 
     def _timeout_error(self, kind: int, *, maybe_applied: bool) -> Error:
         return timeout_error(
-            kind, maybe_applied=maybe_applied, advice=self._advice, reason=self._reason(), complaint=self._complaint
+            kind,
+            maybe_applied=maybe_applied,
+            advice=f"{self._command} status",
+            reason=self._reason(),
+            complaint=self._complaint,
         )
 
     def read_timeout(self) -> Error:
@@ -668,7 +673,7 @@ class ClientSession:
             self.standing.remove(request)
             if (following := request.handle_answer(content, number, now)) is not None:
                 self.start(following, now)
-        elif request.handle_refusal(content[0], content[1], now):
+        elif request.handle_refusal(content[0], with_command(content[1], self._command), now):
             self._pause(request, now)
         else:
             self.standing.remove(request)
@@ -690,7 +695,7 @@ class ClientSession:
             self._ids.registered(content[0])
             self._drop(request)
         else:
-            results, again = outcome(batch, content, replica)
+            results, again = outcome(batch, content, replica, self._command)
             self.results += results
             if again is not None and request.queue is not None:
                 request.queue.put_back(again)
@@ -704,7 +709,7 @@ class ClientSession:
             self._ids.forgotten(request.session)
             self.log_messages.append(LogMessage(INFO, "the cluster has forgotten this client, which registers again"))
             if request.maybe_applied:
-                self._fail(request, Unknown(LOST_SESSION))
+                self._fail(request, Unknown(with_command(LOST_SESSION, self._command)))
             else:
                 self._put_back(request, request.batch)
         elif code in (wire.E_WINDOW, wire.E_FULL):
@@ -791,11 +796,20 @@ def make_error(code: int, text: str) -> Error:
     return Error(f"the cluster answered with error {code}: {text}")
 
 
-def operation_error(op: Op, code: int, text: str) -> Error:
+def with_command(text: str, command: str) -> str:
+    """Make the advice in a node's error apply to this cluster. Replicas do not know how a client names it.
+
+    >>> with_command("To raise the limit: zcluster config set leases_max N", "zcluster -c blue")
+    'To raise the limit: zcluster -c blue config set leases_max N'
+    """
+    return text.replace(": zcluster config set ", f": {command} config set ")
+
+
+def operation_error(op: Op, code: int, text: str, command: str = "zcluster") -> Error:
     """Return the typed error for one operation's result."""
     if code == wire.E_BAD_REQUEST and first_version(op[0]) > 1:
         return NotSupported("the cluster does not know this operation yet")
-    return make_error(code, text)
+    return make_error(code, with_command(text, command))
 
 
 def is_leadership(content: Any) -> bool:
@@ -824,7 +838,7 @@ def is_valid_reply(kind: int, content: Any, request: InFlightRequest) -> bool:
 
 
 def outcome(
-    batch: Batch, values: list[Any], replica: ReplicaId = NO_REPLICA
+    batch: Batch, values: list[Any], replica: ReplicaId = NO_REPLICA, command: str = "zcluster"
 ) -> tuple[list[tuple[Any, Any]], Batch | None]:
     """Match a batch's results to its callers. A scan's page gains the `replica` that sent it.
 
@@ -834,7 +848,7 @@ def outcome(
     tokens = batch.tokens
     if batch.pipeline:
         done = [
-            operation_error(op, *value) if is_error(value) else value
+            operation_error(op, value[0], value[1], command) if is_error(value) else value
             for op, value in zip(batch.ops, values, strict=True)
         ]
         return [(tokens[0], done)] if tokens[0] is not GONE else [], None
@@ -852,5 +866,5 @@ def outcome(
         elif value[0] == wire.E_FULL:
             again.append(i)
         else:
-            results.append((token, operation_error(batch.ops[i], *value)))
+            results.append((token, operation_error(batch.ops[i], value[0], value[1], command)))
     return results, batch.only(again) if again else None

@@ -104,7 +104,7 @@ class SessionMachine:
                 self._marked = True
                 return encode([self.index])
             if ops == [[OP_REGISTER]]:
-                return encode([self.sessions.register(frame.session)])
+                return encode([self._register(frame.session)])
             if ops and all(op and self._is_by_leader(op[0]) for op in ops):
                 return encode(self._apply_operations(ops))
             return _BAD_REGISTRATION
@@ -115,6 +115,9 @@ class SessionMachine:
         body = encode(self._apply_operations(ops))
         self.sessions.record(verdict, frame_id, body)
         return body
+
+    def _register(self, nonce: int) -> int:
+        return self.sessions.register(nonce)
 
     def _is_by_leader(self, code: Any) -> bool:
         """Return whether a leader may propose this operation without a session."""
@@ -289,7 +292,12 @@ class ClusterMachine(ServiceHost):
         limits: StateLimits = DEFAULT_LIMITS,
         others: Sequence[Service] = (),
     ) -> None:
-        super().__init__(KvStore(key_bytes_max, value_bytes_max, limits), others, sessions_max)
+        store = KvStore(key_bytes_max, value_bytes_max, limits._replace(sessions_max=sessions_max))
+        super().__init__(store, others, sessions_max)
+
+    def _register(self, nonce: int) -> int:
+        self.sessions.sessions_max = self.kv.logged_limits.sessions_max  # the store holds the limits of the log
+        return super()._register(nonce)
 
     @property
     def kv(self) -> KvStore:

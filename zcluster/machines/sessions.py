@@ -95,7 +95,7 @@ class Sessions:
         if session_id is not None:
             self._touch(session_id, self._table[session_id])
             return session_id
-        if len(self._table) >= self.sessions_max:
+        while len(self._table) >= self.sessions_max:  # several, after the limit was lowered
             self._evict()
         self.registrations += 1
         # With the nonce's bits, ids differ from those of a cluster that this one has replaced.

@@ -13,7 +13,7 @@
 The sections of the first service, the store, are stored inline under kinds 1, 4 and 5, and its counters are part of the
 header and the end. From cluster version 3 on there are kinds 4 and 5, and a value begins with the revision that wrote
 it. From version 4 on the header continues with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may
-end with a deadline.
+end with a deadline. From version 6 on the header ends with the list of the limits (`machines.kv.limits`).
 """
 
 from __future__ import annotations
@@ -83,6 +83,7 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     quota_bytes: Natural = 0
     ttl_clock_ms: Natural = 0
     ttl_starts: Natural = 0
+    limits: list[int] = []
 
 
 class MachineSnapshot:
@@ -199,7 +200,7 @@ def read_snapshot(
 
 def _inline_sections(header: _Header, contents: Iterator[tuple[int, Any]], sessions: Sessions) -> Iterator[Section]:
     """Yield the first service's sections, and load the sessions that lie between them."""
-    yield Section(HEADER, [header.revision, header.quota_bytes, header.ttl_clock_ms, header.ttl_starts])
+    yield Section(HEADER, [header.revision, header.quota_bytes, header.ttl_clock_ms, header.ttl_starts, header.limits])
     for kind, content in contents:
         if kind == SESSIONS:
             sessions.load(content)

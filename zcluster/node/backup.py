@@ -160,8 +160,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     `machine`: a new one, to be filled. Raises: StorageError (nothing can be read), FormatTooNew.
     """
     recovered = store.recovered
-    settings = spec.settings
-    machine = machine or machine_for(settings)
+    machine = machine or machine_for(spec.initial_settings)
     meta, path = recovered.checkpoint, recovered.checkpoint_path
     if recovered.wiped:  # the log is lost as a whole; a checkpoint may be left
         for info in list_checkpoints(disk, store.checkpoints):

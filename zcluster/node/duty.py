@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 from zcluster.base import wire
 from zcluster.base.owned_files import OwnedFile, ReadAt
 from zcluster.base.types import Index, Nanoseconds, Term
+from zcluster.config import Settings
 from zcluster.machines.service import Service
 from zcluster.node.requests import Parked, Reply, Waiter
 
@@ -145,6 +146,14 @@ class LeaderDuty(ABC, Generic[S]):
     def drop_clients(self, gone: set[bytes], now: Nanoseconds) -> None:
         """Forget the parked requests of the probed clients that have disconnected."""
         return
+
+    def configure(self, settings: Settings) -> None:
+        """Take the cluster's settings: at the start, and whenever they change. Followers call this too."""
+        return
+
+    def limits(self) -> dict[str, int]:
+        """Return the limits in force, by the names of their settings, for the node's status."""
+        return {}
 
     def status(self) -> dict[str, Any]:
         """Return fields for the node's status."""

@@ -36,7 +36,10 @@ def _features() -> list[Feature[Any]]:
 
 
 def machine_for(settings: Settings) -> ClusterMachine:
-    """Build an empty machine with all registered services and the limits in `settings`."""
+    """Build an empty machine with all registered services and the limits in `settings`.
+
+    To apply the log of an existing cluster, pass its `initial_settings`.
+    """
     others = [feature.new_service(settings) for feature in _features()]
     limits = limits_of(settings)
     return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits, others)
@@ -48,9 +51,9 @@ def duties_for(machine: Machine, settings: Settings, default_quota: QuotaOf) -> 
         return []
     store, *others = machine.services.values()
     assert isinstance(store, KvStore)
-    duties: list[LeaderDuty[Any]] = [
-        *store_duties(store, settings.watchers_max, lambda replicas: settings.quota_bytes or default_quota(replicas))
-    ]
+    duties: list[LeaderDuty[Any]] = [*store_duties(store, settings.watchers_max, default_quota)]
     for feature, service in zip(_features(), others, strict=False):  # a simulated machine may host the store alone
         duties += feature.new_duties(service, settings)
+    for duty in duties:
+        duty.configure(settings)
     return duties

@@ -261,6 +261,8 @@ def describe_node(
         "bytes_written": completion.bytes_written,
         "frames_applied": replica.applied_total,
         **{name: value for duty in replica.duties for name, value in duty.status().items()},
+        "limits": {name: value for duty in replica.duties for name, value in duty.limits().items()},
+        "sessions": replica.applied.machine.figures().sessions,
         "checkpointing": replica.checkpoints.capturing is not None,
         "digests": {str(index): digest for index, digest in replica.digests.known.items() if digest is not None},
         "digesting": replica.digests.running,

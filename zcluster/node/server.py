@@ -49,6 +49,7 @@ from zcluster.storage.disk import Disk
 from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
+from zcluster.system.settings_watch import SettingsWatch
 from zcluster.text import engine_words as words
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import Inbox
@@ -65,6 +66,8 @@ MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
 """The interval at which an idle machine is asked for background work."""
 PROBE_PAUSE: Final = 20
 """The pause after probing clients, as a multiple of the time that the probe took."""
+SETTINGS_LOOK_EVERY: Final[Nanoseconds] = 1000 * MS
+"""The interval at which a node that is awake anyway looks whether its cluster's settings have changed."""
 EVENTS_MAX: Final = 32
 """Events in one poll. Room for them is allocated on each call."""
 
@@ -144,6 +147,9 @@ class Server:
         new_machine: Callable[[], Machine],
     ) -> None:
         self._addresses = AddressBook(spec, node, me.sender)
+        self._settings_at_start = spec.settings
+        self._settings_watch = SettingsWatch(spec)
+        self._settings_look_at: Nanoseconds = 0
         self._node = node
         self._disk = disk
         self._store = store
@@ -237,6 +243,22 @@ class Server:
                 self.replica.prefer(self._spec.preferred_replica())
         except (Error, OSError) as error:
             log(self._node, f"cannot learn of new members: {error}")
+
+    def _refresh_settings(self, now: Nanoseconds) -> None:
+        """Take over the settings that change at once. An idle node does not wake up for this."""
+        self._settings_look_at = now + SETTINGS_LOOK_EVERY
+        try:
+            if not self._settings_watch.refresh():
+                return
+        except FileNotFoundError:  # the cluster was renamed or removed, and its supervisor will end this process
+            return
+        except (Error, OSError) as error:
+            log(self._node, f"keeps its settings: {error}")
+            return
+        spec = self._settings_watch.spec
+        self.replica.prefer(spec.preferred_replica())
+        for duty in self.replica.duties:
+            duty.configure(spec.settings)
 
     @property
     def _spec(self) -> ClusterSpec:
@@ -364,6 +386,8 @@ class Server:
                 self._poller.stale = self._death_seen = True
                 replica.versions[envelope.sender] = envelope.version
             replica.peer_message(envelope.sender, envelope.incarnation, message, now)
+        if now >= self._settings_look_at:
+            self._refresh_settings(now)
         if requests:
             self._meter.asked(requests, now)
         for client, kind, request, body in requests:
@@ -373,6 +397,7 @@ class Server:
             if now >= self._probe_at:
                 self._probe_clients(kind, now)
             if kind == wire.STATUS:
+                self._refresh_settings(now)  # `config set` relies on this
                 status = self.describe(now)
                 if body == wire.METRICS:
                     status["metrics"] = self._recorder.metrics() | self._meter.describe(replica.applied.machine)
@@ -603,7 +628,7 @@ class Server:
         """The answer to a STATUS request."""
         damage = self._store.recovered.damage
         return self._files.status() | describe_node(
-            self._spec,
+            msgspec.structs.replace(self._spec, settings=self._settings_at_start),
             self._node,
             self.replica,
             self._writer.completed(),

@@ -166,7 +166,7 @@ def take_incarnation(writer: PumpedWriter, wait: Callable[[], None], recovered: 
 
 
 def new_machine(spec: ClusterSpec) -> Machine:
-    return machine_for(spec.settings)
+    return machine_for(spec.initial_settings)
 
 
 def drop_covered(recovered: RecoveredStore, retained_bytes_max: int) -> None:

@@ -48,6 +48,7 @@ SINCE: Final = {
     wire.OP_TTL: 4,
     wire.OP_RENEW: 4,
     wire.OP_INCREMENT_TTL: 4,
+    wire.OP_LIMITS: 6,
     **dict.fromkeys(stream_model.OPS, stream_model.VERSION),
 }
 """The cluster version that introduces each later operation. Written out here, so that the model checks the table."""
@@ -57,6 +58,7 @@ LEADER_OPS: Final = (
     wire.OP_IDLE,
     wire.OP_RESUME,
     wire.OP_QUOTA,
+    wire.OP_LIMITS,
     stream_model.EXPIRE,
     stream_model.LIMITS,
 )
@@ -424,6 +426,7 @@ class KeyValueModel(FrameModel):
         self._moments = [Moment(0, 0, {})]
         self._value_bytes_max = value_bytes_max
         self._settings = settings
+        self._ttl_keys_max = 0
         self._versions = 0  # so many of `changes` are in these
         self._version_index: dict[str, list[Index]] = {}
         self._version_value: dict[str, list[bytes | None]] = {}
@@ -565,6 +568,11 @@ class KeyValueModel(FrameModel):
     def _set_quota(self, index: Index, op: list[Any]) -> None:
         self.quota_bytes = op[1]
 
+    def _set_limits(self, index: Index, op: list[Any]) -> None:
+        self._value_bytes_max = op[2]
+        self._settings = Settings(transaction_ops_max=op[4], leases_max=op[5], lease_keys_max=op[6])
+        self._ttl_keys_max = op[7]
+
     def _check_quota(self, before_bytes: int, after_bytes: int) -> None:
         if self.quota_bytes and after_bytes > max(before_bytes, self.quota_bytes):
             raise Refused(wire.E_LIMIT)
@@ -597,8 +605,11 @@ class KeyValueModel(FrameModel):
         return self.ttls[lease].ms
 
     def _check_room(self, kind: type) -> None:
-        """Leases (int) and keys with a ttl (str) share the limit until cluster version 4."""
-        if sum(type(lease) is kind or not self._can_renew for lease in self.ttls) >= self._settings.leases_max:
+        """Leases (int) and keys with a ttl (str) share the limit until cluster version 4, and its setting until 6."""
+        most = self._settings.leases_max
+        if kind is str and self.version >= SINCE[wire.OP_LIMITS]:
+            most = self._ttl_keys_max
+        if most and sum(type(lease) is kind or not self._can_renew for lease in self.ttls) >= most:
             raise Refused(wire.E_LIMIT)
 
     def _put_ttl(self, index: Index, op: list[Any]) -> int:
@@ -848,6 +859,7 @@ _EXECUTE: Final[dict[int, Callable[[KeyValueModel, Index, list[Any]], Any]]] = {
     wire.OP_RENEW: KeyValueModel._renew,
     wire.OP_INCREMENT_TTL: KeyValueModel._count_with_ttl,
     wire.OP_QUOTA: KeyValueModel._set_quota,
+    wire.OP_LIMITS: KeyValueModel._set_limits,
 }
 REFUSALS: Final[dict[int, type[Exception]]] = {
     wire.E_TOO_LARGE: TooLarge,

@@ -13,12 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+import msgspec
+
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Identity, Nanoseconds, ReplicaId
-from zcluster.config import FORMAT
+from zcluster.config import FORMAT, Settings
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
+from zcluster.node.replica import Replica
 from zcluster.sim.applied import WatchedMachine
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.disk import Crashed, SimulatedDisk
@@ -159,6 +162,7 @@ class Cluster:
             core_class=options.core_class,
             knows=options.old_version if old else wire.VERSION,
         )
+        self._vary_limits(replica, f"limits of {node.id}.{incarnation}")
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched
         self.loop.add_files(life)
@@ -170,6 +174,23 @@ class Cluster:
             life.files,
         )
         return life
+
+    def _vary_limits(self, replica: Replica, label: str) -> None:
+        """In a world with few leases, let each process want other limits, as if they were changed all the time."""
+        settings = self.spec.settings
+        if settings.leases_max == Settings().leases_max:
+            return
+        draw = self._world.random(label)
+        wanted = msgspec.structs.replace(
+            settings,
+            sessions_max=draw.choice((settings.sessions_max, 10_000)),
+            transaction_ops_max=draw.choice((settings.transaction_ops_max, 1_000)),
+            leases_max=draw.choice((settings.leases_max, 5, 12)),
+            lease_keys_max=draw.choice((settings.lease_keys_max, 2, 10_000)),
+            ttl_keys_max=draw.choice((0, 5, 12)),
+        )
+        for duty in replica.duties:
+            duty.configure(wanted)
 
     def open_store(self, node: Node, disk: SimulatedDisk, memory_bytes_max: int | None = None) -> Store:
         """Open the store on `disk`, which is the node's or a copy.

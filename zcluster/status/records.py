@@ -218,6 +218,30 @@ class ConsumerStatus(Struct, kw_only=True):
     dead_letter_count: int | None = None
 
 
+class Capacity(Struct, frozen=True):
+    """Something that a setting limits, and how much of it is used. A `limit` of 0 means that there is none."""
+
+    name: str
+    setting: str
+    used: int
+    limit: int
+
+    @property
+    def percent(self) -> int:
+        """The share that is used, rounded down; 0 without a limit."""
+        if not self.limit:
+            return 0
+        return 100 * self.used // self.limit
+
+
+class DueSetting(Struct, frozen=True):
+    """A process that gets this value of a setting only when it restarts."""
+
+    process: str
+    setting: str
+    value: int | str
+
+
 class Status(Struct, kw_only=True):
     """A cluster at one moment. `judge.judge` sets `state`, `quorum`, `electable`, and the problems and fixes.
 
@@ -267,6 +291,8 @@ class Status(Struct, kw_only=True):
     supervisor: SupervisorStatus | None = None
     installed_version: str | None = None
     outdated: dict[str, str] = {}
+    capacities: list[Capacity] = []
+    due_restarts: list[DueSetting] = []
     directory: str
     ephemeral: bool = False
     electable: bool = False

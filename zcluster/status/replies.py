@@ -160,6 +160,8 @@ class NodeReply(Reply, kw_only=True):
     Attributes:
         repair: its log is damaged, and it does not vote until its peers have repaired it.
         suspect: it may have lost acknowledged writes in a power failure.
+        leases: the leases and the `ttl_keys` together. `lease_keys`: the keys of the lease that has most.
+        limits: setting -> the value in force; empty if the node runs an older release.
         digests: log index -> the digest of its state at that index.
         digesting: the index whose digest it is computing.
         metrics, log: sent only on request.
@@ -191,7 +193,12 @@ class NodeReply(Reply, kw_only=True):
     unsynced_bytes: int = 0
     bytes_written: int = 0
     leases: int = 0
+    ttl_keys: int = 0
+    lease_keys: int = 0
+    sessions: int = 0
     watches: int = 0
+    stream_readers: int = 0
+    limits: dict[str, int] = {}
     store_bytes: int | None = None
     quota_bytes: int | None = None
     streams: int = 0

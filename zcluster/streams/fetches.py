@@ -19,7 +19,9 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.owned_files import ReadAt
 from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.config import Settings
 from zcluster.errors import Busy, InvalidInput
+from zcluster.machines.kv.limits import LIMITS_SINCE, how_to_raise
 from zcluster.node.duty import LeaderDuty, ReplicaView, Stage, Work
 from zcluster.node.requests import Parked, Reply, Waiter
 from zcluster.streams.blocks import Blocks, SegmentFile
@@ -71,6 +73,12 @@ class Fetches(LeaderDuty[Streams]):
         self._expire_at: Nanoseconds = NEVER
         self._sent_bytes = 0  # in this turn
 
+    def configure(self, settings: Settings) -> None:
+        self._parked_max = settings.watchers_max
+
+    def status(self) -> dict[str, int]:
+        return {"stream_readers": self._parked_count}
+
     def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
         """See LeaderDuty.take."""
         replica.check_leader()
@@ -81,7 +89,8 @@ class Fetches(LeaderDuty[Streams]):
         except wire.DecodeError:
             return Reply(waiter, wire.FAILED, wire.encode([wire.E_BAD_ARGUMENTS, "not a request for records"]))
         if fetch.wait_ms and self._parked_count >= self._parked_max:
-            raise Busy(f"{self._parked_count} readers are waiting for records, as many as the setting watchers_max")
+            text = f"{self._parked_count} readers are waiting for records, as many as the setting watchers_max"
+            raise Busy(text + how_to_raise("watchers_max", LIMITS_SINCE))
         until = -(-(now + fetch.wait_ms * MS) // EXPIRY_STEP) * EXPIRY_STEP if fetch.wait_ms else 0
         request = Waiting(waiter, fetch, until)
         if fetch.wait_ms and fetch.stream_id and not _is_gone(self._stream(fetch.name).head, fetch):

@@ -15,6 +15,7 @@ from typing import Any, Final, Self, TypeVar
 import msgspec
 
 from zcluster.base.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
+from zcluster.machines.kv.limits import how_to_raise
 from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
 from zcluster.streams import operations
 from zcluster.streams.blocks import stored_size
@@ -69,9 +70,15 @@ class Streams(Service):
         self.ageing: set[str] = set()
         self.now_ms = 0
         self.change_count = 0
+        self._version = 1
         self._last_id = 0
         self._tails_bytes = 0
         self._listing: msgspec.Raw | None = None  # the answer to LIST, until the next entry
+
+    def set_version(self, version: int) -> None:
+        """See Service.set_version."""
+        super().set_version(version)
+        self._version = version
 
     def transaction_handlers(self) -> Handlers:
         """See Service.transaction_handlers."""
@@ -234,7 +241,10 @@ class Streams(Service):
         if len(self.streams) < self.limits.streams_max:
             return None
         text = f"there are {len(self.streams)} streams, and the setting streams_max allows {self.limits.streams_max}"
-        return [E_LIMIT, f"{text}; delete a stream, or raise the setting"]
+        return [E_LIMIT, f"{text}; delete a stream{self._how_to_raise('streams_max')}"]
+
+    def _how_to_raise(self, setting: str) -> str:
+        return how_to_raise(setting, self._version) or ", or raise the setting"
 
     def _lack_of_room(self, size_bytes: int) -> list[Any] | None:
         if self.limits.disk_is_low:
@@ -244,7 +254,8 @@ class Streams(Service):
         return [
             E_LIMIT,
             f"the streams take {self.stored_bytes} bytes, and {size_bytes} more would exceed the setting "
-            f"streams_bytes_max ({self.limits.bytes_max}); trim or delete a stream, or raise the setting",
+            f"streams_bytes_max ({self.limits.bytes_max}); trim or delete a stream"
+            + self._how_to_raise("streams_bytes_max"),
         ]
 
     def _settle(self, stream: StreamState) -> None:

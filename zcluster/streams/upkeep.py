@@ -12,6 +12,7 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Index, Nanoseconds
+from zcluster.config import Settings
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
 from zcluster.node.requests import Waiter
 from zcluster.streams.operations import EXPIRE, LIMITS, VERSION, Limits
@@ -21,6 +22,11 @@ AGE_CHECK: Final[Nanoseconds] = 500 * MS
 """The interval at which a leader looks for records that have passed their `max_age`."""
 
 
+def limits_of(settings: Settings) -> Limits:
+    """Return the limits of the streams that `settings` ask for."""
+    return Limits(settings.streams_max, settings.streams_bytes_max, settings.stream_segment_bytes)
+
+
 class Upkeep(LeaderDuty[Streams]):
     """Proposes LIMITS when those in force differ from `limits`, and EXPIRE when a record is too old."""
 
@@ -28,11 +34,25 @@ class Upkeep(LeaderDuty[Streams]):
 
     def __init__(self, service: Streams, limits: Limits) -> None:
         super().__init__(service)
-        self._limits = limits
-        self._limits_on_low_disk = msgspec.structs.replace(limits, disk_is_low=True)
+        self._want(limits)
         self._proposed: Index = 0
         self._check_at: Nanoseconds = 0
         self._clock: tuple[int, Nanoseconds] | None = None  # a log time, and when this leader first saw it
+
+    def _want(self, limits: Limits) -> None:
+        self._limits = limits
+        self._limits_on_low_disk = msgspec.structs.replace(limits, disk_is_low=True)
+
+    def configure(self, settings: Settings) -> None:
+        self._want(limits_of(settings))
+
+    def limits(self) -> dict[str, int]:
+        in_force = self.service.limits
+        return {
+            "streams_max": in_force.streams_max,
+            "streams_bytes_max": in_force.bytes_max,
+            "stream_segment_bytes": in_force.segment_bytes,
+        }
 
     def next_deadline(self) -> Nanoseconds:
         return self._check_at if self.service.ageing else NEVER

@@ -213,8 +213,8 @@ def test_only_safe_settings_of_a_stopped_cluster_change() -> None:
         Conflict, match=r"engine is 'raft', not 'paxos'; use another name, .* restore FILE --engine paxos"
     ):
         directory.prepare_start(spec, {"engine": "paxos"})
-    with pytest.raises(Conflict, match=r"transport is 'ipc', not 'tcp'; use another name, or discard it"):
-        directory.prepare_start(spec, {"transport": "tcp"})
+    with pytest.raises(Conflict, match=r"key_bytes_max is 4096, not 64, and can only be raised"):
+        directory.prepare_start(spec, {"key_bytes_max": 64})
     with pytest.raises(InvalidInput):
         directory.prepare_start(spec, {"nodes": 0})
 
@@ -226,7 +226,7 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
     spec = directory.create("one", settings)
     with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2$"):
         directory.refuse_differences(spec, {"workers": (1, 2)}, running=True)
-    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; stop it first"):
+    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* config set durability none"):
         directory.refuse_differences(spec, {"workers": (1, 2), "durability": ("fsync", "none")}, running=True)
 
 

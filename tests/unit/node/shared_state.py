@@ -75,7 +75,7 @@ class Leader:
             verify_death=lambda replica, incarnation: False,
             duties=store_duties(self.machine.kv, self.watchers_max),
         )
-        _, expiry, _, watching = self.replica.duties
+        _, _, expiry, _, watching = self.replica.duties
         self.lease_clock, self.watches = expiry.clock, watching.watches
 
     def install(self, machine: ClusterMachine) -> None:

@@ -14,6 +14,7 @@ from zcluster.base.wire import (
     TTL_MS_MIN,
 )
 from zcluster.machines.kv.leases import OWN
+from zcluster.machines.kv.limits import LIMITS_SINCE
 from zcluster.machines.kv.state import (
     BAD_ARGUMENTS,
     QUOTA_SINCE,
@@ -41,13 +42,26 @@ class ExpiryOperations:
         return self._no_more(self._state.leases.lease_count, "leases")
 
     def _no_more_ttls(self) -> list[Any] | None:
-        return self._no_more(self._state.leases.ttl_key_count, "keys with a ttl")
+        count = self._state.leases.ttl_key_count
+        if self._state.version < LIMITS_SINCE:
+            return self._no_more(count, "keys with a ttl")
+        most = self._state.limits.ttl_keys_max
+        if not most or count < most:
+            return None
+        return self._refusal(f"there are {count} keys with a ttl", "ttl_keys_max")
 
     def _no_more(self, count: int, what: str) -> list[Any] | None:
         most = self._state.limits.leases_max
         if self._state.version < QUOTA_SINCE:  # both kinds share the limit
             count, what = len(self._state.leases.ttls), "leases and keys with a ttl"
-        return None if count < most else [E_LIMIT, f"there are {most} {what}; leases_max, a setting, allows no more"]
+        if count < most:
+            return None
+        if self._state.version < LIMITS_SINCE:
+            count = most  # the text of those versions
+        return self._refusal(f"there are {count} {what}", "leases_max")
+
+    def _refusal(self, usage: str, setting: str) -> list[Any]:
+        return [E_LIMIT, f"{usage}; {setting}, a setting, allows no more{self._state.how_to_raise(setting)}"]
 
     def put_lease(self, op: list[Any]) -> Any:
         if list(map(type, op)) != [int, str, bytes, int]:
@@ -59,7 +73,7 @@ class ExpiryOperations:
             return [E_NO_LEASE, "there is no such lease, or no longer; nothing was changed"]
         most = self._state.limits.lease_keys_max
         if len(self._state.leases.keys_of(lease)) >= most and self._state.leases.owner.get(key) != lease:
-            return [E_LIMIT, f"the lease has {most} keys; lease_keys_max, a setting, allows no more"]
+            return self._refusal(f"the lease has {most} keys", "lease_keys_max")
         if refused := self._state.no_room(key, value):
             return refused
         revision = self._state.change(key, value)

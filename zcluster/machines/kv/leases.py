@@ -75,6 +75,10 @@ class Leases:
     def ttl_key_count(self) -> int:
         return len(self.ttls) - len(self._keys)
 
+    def largest_key_count(self) -> int:
+        """Return the number of keys of the lease that has most."""
+        return max(map(len, self._keys.values()), default=0)
+
     def since(self, grants: int) -> list[tuple[LeaseId, int, int]]:
         """Return (id, ttl in ms, serial) of each grant after the first `grants`.
 

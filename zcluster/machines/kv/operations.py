@@ -66,5 +66,6 @@ OPERATIONS: Final = declare(
         Operation(wire.OP_IDLE, "idle", version=4, by_leader=True, in_metrics=False),
         Operation(wire.OP_RESUME, "resume", version=4, by_leader=True, in_metrics=False),
         Operation(wire.OP_QUOTA, "quota", version=4, by_leader=True, in_metrics=False),
+        Operation(wire.OP_LIMITS, "limits", version=6, by_leader=True, in_metrics=False),
     ],
 )

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from zcluster.base.wire import E_LIMIT
 from zcluster.machines.kv.history import REVISION_BYTES
+from zcluster.machines.kv.limits import how_to_raise
 
 KEY_BYTES: Final = 160
 """Memory that a key takes besides its characters and its value: two objects, a revision, places in map and index."""
@@ -34,13 +35,14 @@ class Quota:
         self.size_bytes = size_bytes
         self.quota_bytes = quota_bytes
 
-    def refusal(self, growth_bytes: int) -> list[Any] | None:
-        """Return the error for a write that would add this much, or None if it fits."""
+    def refusal(self, growth_bytes: int, version: int) -> list[Any] | None:
+        """Return the error of this cluster version for a write that would add this much, or None if it fits."""
         if growth_bytes <= 0 or not self.quota_bytes or self.size_bytes + growth_bytes <= self.quota_bytes:
             return None
+        advice = how_to_raise("quota_bytes", version)
+        advice = advice or ", or stop the cluster and start it with a higher quota_bytes (up --quota-bytes)"
         return [
             E_LIMIT,
             f"the store is full: it holds {self.size_bytes:,} bytes, this write adds {growth_bytes:,}, and the quota "
-            f"is {self.quota_bytes:,}. Nothing was changed. Delete keys, or stop the cluster and start it with a "
-            "higher quota_bytes (up --quota-bytes)",
+            f"is {self.quota_bytes:,}. Nothing was changed. Delete keys{advice}",
         ]

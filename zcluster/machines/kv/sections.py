@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.machines.kv.history import REVISION_BYTES, History
 from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.limits import LIMITS_SINCE, LoggedLimits
 from zcluster.machines.kv.quota import Quota, total_size
 from zcluster.machines.service import Section
 from zcluster.machines.snapshot import CHANGES, END, HEADER, LEASES, PAIRS
@@ -24,10 +25,11 @@ class Contents(NamedTuple):
     leases: Leases
     changes: History
     usage: Quota
+    limits: LoggedLimits | None  # None before LIMITS_SINCE
 
 
 def write_sections(
-    counters: list[int], leases: Iterable[list[Any]], pairs: Iterable[list[Any]], changes: Iterable[list[Any]]
+    counters: list[Any], leases: Iterable[list[Any]], pairs: Iterable[list[Any]], changes: Iterable[list[Any]]
 ) -> Iterator[Section]:
     """Yield the sections in the order of the format."""
     yield Section(HEADER, counters)
@@ -45,7 +47,10 @@ def write_sections(
 def read_sections(version: int, sections: Iterator[Section], new_history: Callable[[int], History]) -> Contents:
     """Read the sections of a checkpoint of this cluster version. Raises: ValueError, TypeError, KeyError."""
     leases = Leases()
-    revision, quota_bytes, leases.clock_ms, leases.starts = next(sections).content
+    revision, quota_bytes, leases.clock_ms, leases.starts, numbers = next(sections).content
+    limits = None
+    if version >= LIMITS_SINCE:
+        limits = LoggedLimits.parse(numbers)
     pairs, changes = new_map(), new_history(revision)
     keys: list[list[str]] = []
     for kind, content in sections:
@@ -62,7 +67,8 @@ def read_sections(version: int, sections: Iterator[Section], new_history: Callab
             raise ValueError(f"it should hold {content} pairs")
     if changes.last != revision:
         raise ValueError("its end is missing")
-    return Contents(pairs, revision, keys, leases, changes, Quota(total_size(pairs, pairs.values()), quota_bytes))
+    usage = Quota(total_size(pairs, pairs.values()), quota_bytes)
+    return Contents(pairs, revision, keys, leases, changes, usage, limits)
 
 
 def new_map() -> dict[str, bytes]:

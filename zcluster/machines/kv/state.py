@@ -21,6 +21,7 @@ from zcluster.config import Settings
 from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, CHANGES_MAX, REVISION_BYTES, History
 from zcluster.machines.kv.keymap import KeyMap
 from zcluster.machines.kv.leases import LEASE_KEYS_MAX, LEASES_MAX, Leases, Tie
+from zcluster.machines.kv.limits import LoggedLimits, how_to_raise
 from zcluster.machines.kv.operations import COUNTER_DIGITS_MAX
 from zcluster.machines.kv.quota import KEY_BYTES, Quota, size_of
 from zcluster.machines.kv.scans import Scans
@@ -46,7 +47,7 @@ revision_bytes: Final = Struct(">Q").pack
 
 
 class StateLimits(NamedTuple):
-    """Limits on the state other than keys and values. All replicas must use the same ones."""
+    """Limits on the state other than keys and values. `machines.kv.limits` has those that replicas must share."""
 
     leases_max: int = LEASES_MAX
     lease_keys_max: int = LEASE_KEYS_MAX
@@ -56,6 +57,8 @@ class StateLimits(NamedTuple):
     prefix_keys_max: int = PREFIX_KEYS_MAX
     page_keys: int = PAGE_KEYS  # this and the next change how work is sliced, never a result
     delete_slice: int = DELETE_SLICE
+    sessions_max: int = Settings().sessions_max
+    ttl_keys_max: int = 0  # only the log sets this one
 
 
 DEFAULT_LIMITS: Final = StateLimits()
@@ -82,10 +85,7 @@ class StoreState:
 
     def __init__(self, key_bytes_max: int, value_bytes_max: int, limits: StateLimits) -> None:
         self.limits = limits
-        self.key_bytes_max = key_bytes_max
-        self.short_key = key_bytes_max // 4  # a character has at most four bytes
-        self.value_bytes_max = value_bytes_max
-        self.short_number = min(COUNTER_MAX, 10 ** min(value_bytes_max - 1, COUNTER_DIGITS_MAX) - 1)  # with its sign
+        self._set_sizes(key_bytes_max, value_bytes_max)
         self.version = 1
         self.revision = 0
         self.floor = b""
@@ -98,6 +98,41 @@ class StoreState:
         self.reply_bytes = 0
         self.alone = False
 
+    def _set_sizes(self, key_bytes_max: int, value_bytes_max: int) -> None:
+        self.key_bytes_max = key_bytes_max
+        self.short_key = key_bytes_max // 4  # a character has at most four bytes
+        self.value_bytes_max = value_bytes_max
+        self.short_number = min(COUNTER_MAX, 10 ** min(value_bytes_max - 1, COUNTER_DIGITS_MAX) - 1)  # with its sign
+
+    @property
+    def logged_limits(self) -> LoggedLimits:
+        """The limits in force."""
+        limits = self.limits
+        return LoggedLimits(
+            self.key_bytes_max,
+            self.value_bytes_max,
+            limits.sessions_max,
+            limits.transaction_ops_max,
+            limits.leases_max,
+            limits.lease_keys_max,
+            limits.ttl_keys_max,
+        )
+
+    def set_limits(self, logged: LoggedLimits) -> None:
+        """Put limits in force. Data that exceed them stay."""
+        self._set_sizes(logged.key_bytes_max, logged.value_bytes_max)
+        self.limits = self.limits._replace(
+            sessions_max=logged.sessions_max,
+            transaction_ops_max=logged.transaction_ops_max,
+            leases_max=logged.leases_max,
+            lease_keys_max=logged.lease_keys_max,
+            ttl_keys_max=logged.ttl_keys_max,
+        )
+
+    def how_to_raise(self, setting: str) -> str:
+        """Return the last sentence of an error about this limit."""
+        return how_to_raise(setting, self.version)
+
     def load(self, version: int, sections: Iterator[Section]) -> None:
         """Fill an empty state from a checkpoint of that cluster version."""
         contents = read_sections(version, sections, self.new_history)
@@ -105,6 +140,8 @@ class StoreState:
         self.map = KeyMap(contents.pairs, contents.keys)
         contents.changes.stored_now = self.map.stored
         self.leases, self.changes, self.usage = contents.leases, contents.changes, contents.usage
+        if contents.limits is not None:
+            self.set_limits(contents.limits)
 
     def set_version(self, version: int) -> None:
         """Convert the state for the cluster version that comes into force."""
@@ -152,19 +189,21 @@ class StoreState:
         """Return the error if the quota has no room for this value. A transaction is checked at its end instead."""
         if self.undo is not None:
             return None
-        return self.usage.refusal(len(key) + len(value) + KEY_BYTES - size_of(key, self.map.stored(key)))
+        return self.usage.refusal(len(key) + len(value) + KEY_BYTES - size_of(key, self.map.stored(key)), self.version)
 
     def too_large(self, key: str, value: bytes) -> list[Any] | None:
         if len(key) > self.short_key:
             size_bytes = len(key.encode())
             if size_bytes > self.key_bytes_max:
-                return [E_TOO_LARGE, f"the key has {size_bytes} bytes; key_bytes_max is {self.key_bytes_max}"]
+                text = f"the key has {size_bytes} bytes; key_bytes_max is {self.key_bytes_max}"
+                return [E_TOO_LARGE, text + self.how_to_raise("key_bytes_max")]
         if len(value) > self.value_bytes_max:
             return [E_TOO_LARGE, self.large_value(len(value))]
         return None
 
     def large_value(self, size_bytes: int) -> str:
-        return f"the value would have {size_bytes} bytes; value_bytes_max is {self.value_bytes_max}"
+        text = f"the value would have {size_bytes} bytes; value_bytes_max is {self.value_bytes_max}"
+        return text + self.how_to_raise("value_bytes_max")
 
     def items(self, *, as_in_checkpoints: bool = False) -> Iterator[tuple[str, bytes]]:
         """Yield all pairs in key order. This takes O(n log n) and is meant for checks."""

@@ -28,6 +28,7 @@ from zcluster.base.wire import (
     OP_IDLE,
     OP_INCREMENT,
     OP_INCREMENT_TTL,
+    OP_LIMITS,
     OP_LIST,
     OP_PUT,
     OP_PUT_LEASE,
@@ -47,6 +48,7 @@ from zcluster.machines.kv.expiry import ExpiryOperations
 from zcluster.machines.kv.history import REVISION_BYTES, History
 from zcluster.machines.kv.keymap import View
 from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.limits import LIMITS_SINCE, LoggedLimits
 from zcluster.machines.kv.listings import RangeOperations
 from zcluster.machines.kv.operations import COUNTER_DIGITS_MAX, OPERATIONS
 from zcluster.machines.kv.quota import KEY_BYTES, UNLIMITED, Quota, total_size
@@ -74,7 +76,7 @@ from zcluster.machines.service import (
 from zcluster.machines.snapshot import FirstService
 
 _NOT_IN_TRANSACTIONS: Final = frozenset(
-    {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA}
+    {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA, OP_LIMITS}
 )
 _decode_puts = msgspec.msgpack.Decoder(CheckedFrame[tuple[Literal[10], str, bytes]]).decode  # 10 is OP_PUT
 
@@ -112,6 +114,10 @@ class KvStore(FirstService):
     @property
     def usage(self) -> Quota:
         return self._state.usage
+
+    @property
+    def logged_limits(self) -> LoggedLimits:
+        return self._state.logged_limits
 
     @property
     def scans(self) -> Scans:
@@ -180,6 +186,7 @@ class KvStore(FirstService):
             OP_IDLE: self._expiry.mark_lease,
             OP_RESUME: self._expiry.mark_lease,
             OP_QUOTA: self._values.set_quota,
+            OP_LIMITS: self._values.set_limits,
         }
 
     def query_handlers(self) -> Handlers:
@@ -332,10 +339,13 @@ class KvStore(FirstService):
         return self._listings.maintain() or draining
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
-    def _counters(self) -> list[int]:
+    def _counters(self) -> list[Any]:
         if self._state.version < QUOTA_SINCE:
             return []
-        return [self._state.usage.quota_bytes, self._state.leases.clock_ms, self._state.leases.starts]
+        counters: list[Any] = [self._state.usage.quota_bytes, self._state.leases.clock_ms, self._state.leases.starts]
+        if self._state.version >= LIMITS_SINCE:
+            counters.append(list(self.logged_limits))
+        return counters
 
     def hash_into(self, digest: blake2b) -> None:
         """See Service.hash_into. The history is left out, because it follows from the rest of the log."""

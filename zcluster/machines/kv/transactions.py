@@ -40,7 +40,8 @@ class Transactions:
         comparisons, *branches = parts
         most = self._state.limits.transaction_ops_max
         if sum(map(len, parts)) > most:
-            return [E_LIMIT, f"it has {sum(map(len, parts))} parts; transaction_ops_max, a setting, allows {most}"]
+            text = f"it has {sum(map(len, parts))} parts; transaction_ops_max, a setting, allows {most}"
+            return [E_LIMIT, text + self._state.how_to_raise("transaction_ops_max")]
         succeeded = all(self._compare(*comparison) for comparison in comparisons)
         before, changes = self._state.revision, self._state.changes.latest
         length, size_bytes, starts = len(changes), self._state.usage.size_bytes, self._state.leases.starts
@@ -54,7 +55,11 @@ class Transactions:
                 break
         self._state.undo = None
         growth_bytes, self._state.usage.size_bytes = self._state.usage.size_bytes - size_bytes, size_bytes
-        error = results[-1] if results and _is_error(results[-1]) else self._state.usage.refusal(growth_bytes)
+        error = (
+            results[-1]
+            if results and _is_error(results[-1])
+            else self._state.usage.refusal(growth_bytes, self._state.version)
+        )
         self._journal.end(committed=error is None)
         if error is None:
             self._state.usage.size_bytes += growth_bytes

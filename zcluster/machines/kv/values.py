@@ -13,6 +13,7 @@ from zcluster.base.wire import (
     E_TOO_LARGE,
 )
 from zcluster.machines.kv.history import REVISION_BYTES
+from zcluster.machines.kv.limits import LoggedLimits
 from zcluster.machines.kv.operations import is_counter
 from zcluster.machines.kv.state import (
     BAD_ARGUMENTS,
@@ -120,4 +121,12 @@ class ValueOperations:
         if list(map(type, op)) != [int] * 2 or op[1] < 0:
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         self._state.usage.quota_bytes = op[1]
+        return None
+
+    def set_limits(self, op: list[Any]) -> Any:
+        try:
+            limits = LoggedLimits.parse(op[1:])
+        except ValueError:
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        self._state.set_limits(limits)
         return None

@@ -1,4 +1,4 @@
-"""The store's four leader duties: the quota, lease expiry, the ttl clock and watches. Pure."""
+"""The store's leader duties: the quota, the other limits, lease expiry, the ttl clock and watches. Pure."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.types import NEVER, Index, Nanoseconds, Term
+from zcluster.config import Settings
 from zcluster.errors import InvalidInput
 from zcluster.machines.kv.history import PREVIOUS_SINCE
 from zcluster.machines.kv.leases import LeaseId
+from zcluster.machines.kv.limits import LIMITS_SINCE, LoggedLimits, how_to_raise
 from zcluster.machines.kv.state import QUOTA_SINCE
 from zcluster.machines.kv.store import KvStore
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work, failure
@@ -33,7 +35,8 @@ def store_duties(
 ) -> list[LeaderDuty[KvStore]]:
     """Build the duties of `store`, in the order in which they run."""
     expiry = LeaseExpiry(store)
-    return [QuotaDuty(store, quota_of), expiry, TtlTicks(store, expiry), WatchDuty(store, watchers_max)]
+    watches = WatchDuty(store, watchers_max)
+    return [QuotaDuty(store, quota_of), LimitsDuty(store), expiry, TtlTicks(store, expiry), watches]
 
 
 class QuotaDuty(LeaderDuty[KvStore]):
@@ -43,7 +46,14 @@ class QuotaDuty(LeaderDuty[KvStore]):
 
     def __init__(self, store: KvStore, quota_of: QuotaOf) -> None:
         super().__init__(store)
+        self._default_quota = quota_of
         self._check = QuotaCheck(quota_of)
+
+    def configure(self, settings: Settings) -> None:
+        self._check = QuotaCheck(lambda replicas: settings.quota_bytes or self._default_quota(replicas))
+
+    def limits(self) -> dict[str, int]:
+        return {"quota_bytes": self.service.usage.quota_bytes}
 
     def next_deadline(self) -> Nanoseconds:
         return NEVER
@@ -61,6 +71,40 @@ class QuotaDuty(LeaderDuty[KvStore]):
 
     def status(self) -> dict[str, Any]:
         return {"store_bytes": self.service.usage.size_bytes, "quota_bytes": self.service.usage.quota_bytes}
+
+
+class LimitsDuty(LeaderDuty[KvStore]):
+    """Writes the limits of the settings into the log when they differ from those in force."""
+
+    stage = Stage.BEFORE_WRITES
+
+    def __init__(self, store: KvStore) -> None:
+        super().__init__(store)
+        self._wanted: LoggedLimits | None = None
+        self._proposed: Index = 0
+
+    def configure(self, settings: Settings) -> None:
+        self._wanted = LoggedLimits.of(settings)
+
+    def next_deadline(self) -> Nanoseconds:
+        return NEVER
+
+    def turn(self, replica: ReplicaView) -> Work | None:
+        if self._wanted is None or self._wanted == self.service.logged_limits:
+            return None
+        if replica.version < LIMITS_SINCE or replica.applied_index < self._proposed:
+            return None
+        return Work([OwnProposal(wire.leader_frame([[wire.OP_LIMITS, *self._wanted]]), self._note_proposal)])
+
+    def _note_proposal(self, index: Index | None) -> None:
+        self._proposed = index or 0
+
+    def step_down(self) -> Sequence[Waiter]:
+        self._proposed = 0
+        return ()
+
+    def limits(self) -> dict[str, int]:
+        return self.service.logged_limits._asdict()
 
 
 class LeaseExpiry(LeaderDuty[KvStore]):
@@ -127,7 +171,8 @@ class LeaseExpiry(LeaderDuty[KvStore]):
         return None
 
     def status(self) -> dict[str, Any]:
-        return {"leases": len(self.service.leases.ttls), "ttl_keys": self.service.leases.ttl_key_count}
+        leases = self.service.leases
+        return {"leases": len(leases.ttls), "ttl_keys": leases.ttl_key_count, "lease_keys": leases.largest_key_count()}
 
     def _keep_alive(self, replica: ReplicaView, waiter: Waiter, asked: list[int]) -> Reply:
         if replica.version < WATCHES_SINCE:
@@ -184,6 +229,12 @@ class WatchDuty(LeaderDuty[KvStore]):
         super().__init__(store)
         self.watches = Watches(watchers_max, store.changes)
 
+    def configure(self, settings: Settings) -> None:
+        self.watches.watchers_max = settings.watchers_max
+
+    def limits(self) -> dict[str, int]:
+        return {"watchers_max": self.watches.watchers_max}
+
     def next_deadline(self) -> Nanoseconds:
         return self.watches.next_deadline()
 
@@ -233,7 +284,7 @@ class WatchDuty(LeaderDuty[KvStore]):
         if self.watches.ask(watch):
             return None
         count = len(self.watches.asked)
-        text = f"there are {count} watches already; end some, or start the cluster with a higher watchers_max"
+        text = f"there are {count} watches already; end some{how_to_raise('watchers_max', LIMITS_SINCE)}"
         return failure(watch.waiter, text, wire.E_LIMIT)
 
 

@@ -128,7 +128,7 @@ class Watches:
     """
 
     def __init__(self, watchers_max: int, history: History) -> None:
-        self._watchers_max = watchers_max
+        self.watchers_max = watchers_max
         self._trail = Trail(history)
         self._closed: OrderedDict[WatchKey, int] = OrderedDict()  # the last request of recently closed watches
         self._reset()
@@ -155,7 +155,7 @@ class Watches:
 
     @property
     def full(self) -> bool:
-        return len(self.asked) >= self._watchers_max
+        return len(self.asked) >= self.watchers_max
 
     def next_deadline(self) -> Nanoseconds:
         if self._arrived or self._behind or self._backfill or self._answers:
@@ -192,7 +192,7 @@ class Watches:
         for number, request in closed:
             key = client, number
             self._closed[key] = max(request, self._closed.pop(key, request))
-            if len(self._closed) > self._watchers_max:
+            if len(self._closed) > self.watchers_max:
                 self._closed.popitem(last=False)
             watch = self.asked.get(key)
             if watch is not None and watch.waiter[1] <= request:

@@ -1,0 +1,45 @@
+"""Follow the settings of a running cluster, which `zcluster config set` changes in its `cluster.json`."""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+
+from zcluster.config import ClusterSpec, load_spec, make_settings
+
+
+class SettingsWatch:
+    """Reads a cluster's description again when the file has changed. Otherwise a look costs one `stat`.
+
+    Attributes:
+        spec: The description that had the last valid settings.
+    """
+
+    def __init__(self, spec: ClusterSpec) -> None:
+        self.spec = spec
+        self._path = os.path.join(spec.directory, "cluster.json")
+        self._seen: tuple[int, int, int] | None = None
+
+    def refresh(self) -> bool:
+        """Look at the file, and return whether the settings have changed.
+
+        Raises:
+            Error: The new file is damaged, or a setting is invalid. It is not read again until it changes.
+            OSError: The file cannot be read. The next call tries again.
+        """
+        info = os.stat(self._path)
+        seen = (info.st_ino, info.st_mtime_ns, info.st_size)
+        if seen == self._seen:
+            return False
+        self._seen = seen
+        try:
+            fresh = load_spec(self.spec.directory)
+        except OSError:
+            self._seen = None
+            raise
+        if fresh.cluster_id != self.spec.cluster_id or fresh.settings == self.spec.settings:
+            return False
+        make_settings(**msgspec.structs.asdict(fresh.settings))
+        self.spec = fresh
+        return True
