@@ -27,10 +27,12 @@ from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import Status
-from zcluster.system import guests, run_files
+from zcluster.system import deployments, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
 from zcluster.system.control import CHANGE_S
+from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.queries import PROTOCOL_FIELD
 from zcluster.text.formatting import duration_text
 
 if TYPE_CHECKING:
@@ -252,7 +254,8 @@ class Cluster(Access):
     ) -> list[str]:
         """Restart nodes one at a time, waiting after each until it responds and there is a leader.
 
-        "all" excludes nodes that are being removed. After an upgrade, it also restarts the router.
+        "all" excludes nodes that are being removed. After an upgrade, it also restarts the router, and the job
+        runners if the task protocol has changed.
 
         Args:
             timeout: seconds for each node's clean stop.
@@ -262,6 +265,7 @@ class Cluster(Access):
         """
         names = []
         selected = self.resolve(selector)
+        changes_protocol = selector == "all" and self._has_other_task_protocol()
         self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
         is_upgrade = self.control.take_over_from_older_release(SCALES_WORKERS)
         for name in selected:
@@ -276,9 +280,23 @@ class Cluster(Access):
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
-        if selector == "all" and (is_upgrade or self._is_outdated("router")):
+        if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
+        if changes_protocol:
+            self._restart_refused_job_runners(timeout, progress)
         return names
+
+    def _has_other_task_protocol(self) -> bool:
+        if self.identity("router") is None:
+            return False
+        router = self.ask_status(["router"]).router
+        return router is not None and router.sent.get(PROTOCOL_FIELD) != PROTOCOL
+
+    def _restart_refused_job_runners(self, timeout: float, progress: Callable[[str, float | None], None]) -> None:
+        """Restart the job runners that the new router refuses. One with its own Python would only be refused again."""
+        for deployment in deployments.read_valid(self.directory):
+            if not deployment.python and self.identity(deployment.name) is not None:
+                self.restart(deployment.name, timeout=timeout, progress=progress)
 
     def _is_outdated(self, process: str) -> bool:
         identity = self.identity(process)

@@ -1,0 +1,128 @@
+"""The upgrade steps of docs/operations.md, with a job, a service and a consumer deployed."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import zcluster
+from tests.e2e.releases import PREVIOUS_VERSION, Installation
+from tests.polling import until
+from zcluster.actors.hosting.files import Recipe
+from zcluster.admin import lifecycle
+from zcluster.api import Client
+from zcluster.system import process as system
+from zcluster.tasks.protocol import PYTHON
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 120
+RELEASED = "541feb8f"
+REFUSED = """
+import collections, zcluster
+client = zcluster.connect()
+for call in (lambda: client.submit(abs, 1).result(60), lambda: client.actor(collections.Counter)):
+    try:
+        call()
+    except zcluster.Conflict as error:
+        print("older version" in str(error))
+"""
+
+
+@pytest.fixture(autouse=True)
+def stopped_afterwards(private_home: Path) -> Iterator[None]:
+    yield
+    lifecycle.down("default", 0, purge=True)
+
+
+def start_shop(installation: Installation) -> Client:
+    installation.command("up", "--nodes", "1", "--workers", "1", "--wait", "2m")
+    installation.command("deploy", "shop", "--timeout", "2m")
+    return zcluster.connect()
+
+
+def check_shop(client: Client, number: int, version: str) -> None:
+    """Use each part for the `number`-th time. It must run on this version, and do its work once."""
+    client.stream("clicks").append(b"click")
+    assert client.jobs.enqueue("shop:order", number).result(WAIT_S) == version
+    assert client.kv.get(f"orders/{number}") == b"1"
+    assert client.service("Shop", timeout=WAIT_S).version().result(WAIT_S) == version
+    until(lambda: client.kv.get("clicks") == str(number).encode(), WAIT_S)
+
+
+def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_the_restart(
+    tmp_path: Path, private_home: Path
+) -> None:
+    installation = Installation(tmp_path / "env")
+    installation.install_previous()
+    with start_shop(installation) as client:
+        installation.install_unusable()
+        check_shop(client, 1, PREVIOUS_VERSION)
+        for pid, marks in system.find_processes(private_home / "default"):
+            if marks.get("ZCLUSTER_PROCESS") != "supervisor":
+                system.kill_pid(pid)
+        check_shop(client, 2, PREVIOUS_VERSION)
+
+        installation.install_current()
+        assert installation.python("-c", REFUSED).split() == ["True", "True"]
+        installation.command("restart")
+        check_shop(client, 3, zcluster.__version__)
+
+
+@pytest.mark.deep
+def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path) -> None:
+    old = Installation(tmp_path / "old")
+    new = Installation(tmp_path / "new")
+    old.install_commit(RELEASED)
+    with start_shop(old) as client:
+        check_shop(client, 1, old.command("--version").split()[1])
+        new.install_current()
+        assert new.python("-c", REFUSED).split() == ["True", "True"]
+        new.command("restart")
+        assert old.python("-c", REFUSED).split() == ["True", "True"]
+        old.install_unusable()
+        check_shop(client, 2, zcluster.__version__)
+
+
+@pytest.mark.deep
+def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path) -> None:
+    installation = Installation(tmp_path / "env")
+    installation.install_commit(RELEASED)
+    with start_shop(installation) as client:
+        check_shop(client, 1, installation.command("--version").split()[1])
+        waiting = client.jobs.enqueue("shop:order", 0)
+        installation.command("down")
+        installation.install_current()
+        installation.command("up", "--wait", "2m")
+        check_shop(client, 2, zcluster.__version__)
+        waiting.result(WAIT_S)
+        assert client.kv.get("orders/0") == b"1"
+
+
+def test_a_named_actor_of_task_protocol_5_comes_back(private_home: Path) -> None:
+    cluster, _ = lifecycle.up("default", {"nodes": 1, "workers": 1}, WAIT_S)
+    kept = shutil.copytree(Path(__file__).parents[1] / "data" / "actor-protocol-5", private_home / "default" / "actors")
+    (record_file,) = kept.glob("*.json")
+    record_file.write_text(json.dumps(json.loads(record_file.read_text()) | {"python": PYTHON}))  # it has no bytecode
+    use_this_import_path(record_file.with_suffix(".recipe"))
+    cluster.restart("router")
+    with cluster.connect() as client:
+        until(client.actors.list, WAIT_S)
+        assert client.actors.get("keeper").most_common().result(WAIT_S) == [("a", 1), ("b", 1), ("c", 1)]
+
+
+def use_this_import_path(file: Path) -> None:
+    """Replace the directories of the recipe's creator, which this machine lacks."""
+    recipe = msgspec.msgpack.decode(file.read_bytes(), type=Recipe)
+    program = pickle.loads(recipe.definitions[0].blob)
+    environment = program.environment._replace(path=sys.path, cwd=str(file.parent))
+    blob = pickle.dumps(program._replace(environment=environment))
+    recipe.definitions[0] = msgspec.structs.replace(recipe.definitions[0], blob=blob)
+    file.write_bytes(msgspec.msgpack.encode(recipe))
