@@ -11,6 +11,7 @@ the supervisor (see `supervisor.deploy`) and runs its jobs, services and consume
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import queue
@@ -45,6 +46,8 @@ from zcluster.transport.liveness import exit_with_owner
 
 EXIT_S: Final = 3
 """The time that the module's own threads and exit handlers get at the end."""
+THREADS_S: Final = 2
+"""The part of EXIT_S for which the threads may hold up the exit handlers."""
 POLL_S: Final = 0.02
 REPORT_S: Final = 0.5
 
@@ -210,25 +213,42 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _limit_exit(exit_code: int) -> None:
-    """Exit with this code after EXIT_S, even if the module's threads or exit handlers are still running.
+class _ExitLimit:
+    """Ends this process after EXIT_S, even if the module's threads or exit handlers are still running.
 
-    Python removes the signal handler before it destroys the modules. If that last step takes too long, the alarm itself
-    ends the process; see `supervisor.restart.is_requested_exit`.
+    Python calls the exit handlers only after all threads have ended. If a thread outlasts THREADS_S, they are called
+    here. Python removes the signal handler before it destroys the modules. If that last step takes too long, the alarm
+    itself ends the process; see `supervisor.restart.is_requested_exit`.
     """
 
-    def exit_now(number: int, frame: FrameType | None) -> None:
+    def __init__(self, exit_code: int) -> None:
+        self._exit_code = exit_code
+
+    def start(self) -> None:
+        atexit.register(self._note_end_of_threads)  # the latest handler is called first
+        signal.signal(signal.SIGALRM, self._give_up_threads)
+        signal.alarm(THREADS_S)
+
+    def _note_end_of_threads(self) -> None:
+        signal.signal(signal.SIGALRM, self._give_up_handlers)
+        signal.alarm(signal.alarm(0) + EXIT_S - THREADS_S)
+
+    def _give_up_threads(self, number: int, frame: FrameType | None) -> None:
+        others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
+        names = ", ".join(f"the thread {thread.name}" for thread in others if not thread.daemon)
         try:
-            others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
-            names = [f"the thread {thread.name}" for thread in others if not thread.daemon]
-            awaited = escape_lines(", ".join(names)) or "the exit handlers"
-            LOGGER.info("the job runner has stopped, and no longer waits for %s of its module", awaited)
+            LOGGER.info("the job runner has stopped, and no longer waits for %s", escape_lines(names) or "its threads")
+            atexit._run_exitfuncs()
             sys.stdout.flush()
         finally:
-            os._exit(exit_code)
+            os._exit(self._exit_code)
 
-    signal.signal(signal.SIGALRM, exit_now)
-    signal.alarm(EXIT_S)
+    def _give_up_handlers(self, number: int, frame: FrameType | None) -> None:
+        try:
+            LOGGER.info("the job runner has stopped, and no longer waits for the exit handlers of its module")
+            sys.stdout.flush()
+        finally:
+            os._exit(self._exit_code)
 
 
 if __name__ == "__main__":
@@ -236,5 +256,5 @@ if __name__ == "__main__":
     try:
         status = main(sys.argv[1:])
     finally:
-        _limit_exit(status)
+        _ExitLimit(status).start()
     sys.exit(status)

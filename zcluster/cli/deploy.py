@@ -191,6 +191,8 @@ def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) 
         app.say(escape(f"It no longer has: {', '.join(dropped)}"))
     if previous is not None and previous.directory != runner["directory"]:
         app.say(escape(f"It replaces the deploy from {previous.directory}"))
+    if previous is not None and previous.python and previous.python != runner["python"]:
+        app.say(escape(f"It now runs on {runner['python']}, no longer on {previous.python}; --python chooses another"))
     if runner["env_file"] is not None:
         app.say(escape(f"Environment file: {runner['env_file']}"))
         file = Path(runner["env_file"])

@@ -14,7 +14,7 @@ from zcluster.admin.deploy import deploy, undeploy
 pytestmark = pytest.mark.slow
 
 PARTS = """
-import os, pathlib, threading, time, zcluster
+import atexit, os, pathlib, threading, time, zcluster
 
 @zcluster.job
 def work() -> None: ...
@@ -27,7 +27,10 @@ class Model:
 def bill(batch): ...
 """
 MODULES = {
-    "with_thread": 'threading.Thread(target=threading.Event().wait, name="poller").start()',
+    "with_thread": """
+threading.Thread(target=threading.Event().wait, name="poller").start()
+atexit.register(print, "the exit handler has run")
+""",
     "with_destructor": """
 class Pool:
     def __del__(self, sleep=time.sleep):
@@ -70,4 +73,5 @@ def test_requested_stops_are_not_reported_as_crashes(tmp_path: Path, monkeypatch
         assert reasons("with_slow_import")[1:] == ["stopped on request"] * 2
         log = (cluster.directory / "logs" / "jobs.log").read_text()
         assert "no longer waits for the thread poller" in log
+        assert "the exit handler has run" in log
         assert "Traceback" not in log and "ERROR" not in log
