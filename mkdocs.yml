@@ -31,6 +31,7 @@ nav: # in the order of docs/README.md
       - docs/testing.md
       - docs/checking.md
       - docs/simulator.md
+      - docs/benchmarking.md
       - docs/operations.md
       - docs/moving.md
       - docs/metrics.md

@@ -94,6 +94,7 @@ class Fields:
 SLOW_FIELDS: Final = {
     "demo": set(Fields().known["demo"]),
     "bench kv": {"engines", "failover", "rounds"},
+    "bench sweep": {"curves"},
     "bench tasks": {"policies", "policy_error"},
     "actors": {*Fields().known["actors"], *Fields().known["actor"]},
     "actors end": set(Fields().known["actors end"]),

@@ -10,7 +10,9 @@
     comparison    measurements side by side: ratios, and whether one is worse
     failover      the length of the outage after a fault under load
     engines       both engines on private clusters, taking turns
-    sweep         a throughput-latency curve, step by step, and its picture
+    sweep         a throughput-latency curve, step by step, and its knee
+    variants      sweeps of private clusters that differ in a setting, taking turns
+    plot          curves as SVG, or in characters
 
 Not here: the peers and the scenarios (benchmarks/).
 

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import cycle
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.bench.comparison import FIGURES, figure_text, run_of
 from zcluster.bench.engines import start_private
 from zcluster.bench.loops import Load, OnProgress, Result, run_load
-from zcluster.bench.report import PERCENTILES, TITLES, ms_text, to_json
+from zcluster.bench.report import PERCENTILES, TITLES, to_json
 from zcluster.bench.workload import run_settings
 from zcluster.config import BALANCERS, Settings
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+    from zcluster.api import Client
 
 SEED: Final = 1
 START_S: Final = 120.0
@@ -53,21 +58,35 @@ def task_sequence() -> list[Callable[[], None]]:
     return [task for _ in range(ROUNDS) for task in rng.sample(MIX, len(MIX))]
 
 
-def with_built_in(policies: Iterable[str]) -> list[str]:
-    """Return these policies, followed by the other built-in ones."""
-    return list(dict.fromkeys((*policies, *BALANCERS)))
+def policies_to_compare(chosen: Sequence[str]) -> list[str]:
+    """Return the chosen policies. A single one has nothing to be compared with, so the built-in ones follow it."""
+    if len(chosen) > 1:
+        return list(chosen)
+    return list(dict.fromkeys((*chosen, *BALANCERS)))
+
+
+def run_mix(client: Client, load: Load, on_progress: OnProgress | None = None) -> Result:
+    """Measure a cluster with the sequence of mixed tasks, from its beginning. Failed tasks are counted."""
+    settings = client.spec.settings
+    workers = settings.workers * settings.nodes
+    for future in [client.submit(task) for task in (long, medium, short) for _ in range(workers)]:
+        future.result(START_S)  # the start of the runners must not count, however short the warm-up is
+    tasks = cycle(task_sequence())
+    submit = client.aio.submit
+    conditions = run_settings(client, load, task="mixed", mix=MIX_TEXT, seed=SEED)
+    return run_load("tasks", load, lambda: submit(next(tasks)), conditions, on_progress)
+
+
+def policy_error(cluster: Cluster) -> str | None:
+    """Return the last error of a cluster's policy, if the fallback has placed any of the tasks."""
+    policy = (cluster.status()["router"] or {}).get("policy") or {}
+    return policy.get("error")
 
 
 def run_trial(settings: Settings, load: Load, on_progress: OnProgress | None = None) -> Trial:
     """Measure the policy of these settings. Raises: what starting a cluster raises; failed tasks are counted."""
     with start_private(settings) as cluster, cluster.connect() as client:
-        for future in [client.submit(task) for task in (long, medium, short) for _ in range(settings.workers)]:
-            future.result(START_S)  # the start of the runners must not count, however short the warm-up is
-        following, submit = cycle(task_sequence()).__next__, client.aio.submit
-        conditions = run_settings(client, load, task="mixed", mix=MIX_TEXT, seed=SEED)
-        result = run_load("tasks", load, lambda: submit(following()), conditions, on_progress)
-        policy = (cluster.status()["router"] or {}).get("policy") or {}
-    return Trial(settings.balance, result, policy.get("error"))
+        return Trial(settings.balance, run_mix(client, load, on_progress), policy_error(cluster))
 
 
 def trials_table(trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
@@ -76,8 +95,7 @@ def trials_table(trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
     rows = [
         [
             policy + (" (failed)" if failure else ""),
-            f"{result.throughput_per_s:,.0f}",
-            *(ms_text(getattr(result.latency, name)) for name in PERCENTILES),
+            *(figure_text(run_of(result), name) for name in FIGURES),
             f"{result.errors:,}",
         ]
         for policy, result, failure in trials

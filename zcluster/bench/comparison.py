@@ -1,14 +1,15 @@
 """Measurements side by side: what differs in their settings, ratios, and whether B is worse.
 
-single run, sweep, or both engines, as `bench … -o` wrote it  →  a list of runs  →  pairs of runs that are alike
-  →  ratios, B over A
+a file that `bench … -o` wrote  →  a list of runs  →  pairs of runs that are alike  →  ratios, B over A
+
+Two runs are comparable if they differ in at most one setting of the cluster, and not in the load or the machine.
 
 `engines` goes the same way with the engines that it has just measured.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.bench.loops import Result
-from zcluster.bench.report import PERCENTILES, TITLES, ms_text
+from zcluster.bench.report import PERCENTILES, TITLES, ms_text, variant_label
 from zcluster.config import decode_text, program
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import check_nesting, read_limited
@@ -25,10 +26,15 @@ VERSION: Final = 1
 RESULT_BYTES_MAX: Final = 8 << 20
 MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s"))
 """Versions are what a comparison is mostly about, and how long it was measured does not shift a figure."""
+CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
+"""A difference in one of these is the subject of a comparison. With two, a ratio has no single cause."""
+OF_TASKS_ONLY: Final = frozenset(("balance", "workers"))
 THROUGHPUT: Final = "throughput_per_s"
 FIGURES: Final = (THROUGHPUT, *PERCENTILES)
 JUDGED: Final = (THROUGHPUT, "p50", "p99")
 """Not the rarer percentiles: they are chance, unless the run was long."""
+FAILURES_ADDED_MAX: Final = 0.01
+"""A run is worse if this share of its requests fails in addition. Its p99 then leaves out its worst requests."""
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -57,21 +63,51 @@ class Run(msgspec.Struct, frozen=True):
     def engine(self) -> str:
         return str(self.settings.get("engine", ""))
 
+    @property
+    def cluster(self) -> tuple[str, ...]:
+        """The values of CLUSTER_SETTINGS that affect this run."""
+        conditions = self.conditions()
+        return tuple(str(conditions.get(name)) for name in CLUSTER_SETTINGS)
+
     def figure(self, name: str) -> float:
         """One of FIGURES: operations a second, or microseconds."""
         return self.throughput_per_s if name == THROUGHPUT else float(getattr(self.latency_us, name))
 
     def conditions(self) -> dict[str, Any]:
-        return {"kind": self.kind, "mode": self.mode, "callers": self.callers} | self.settings
+        """Return all that the figures depend on."""
+        conditions = {"kind": self.kind, "mode": self.mode, "callers": self.callers} | self.settings
+        if self.kind == "tasks":
+            return conditions
+        return {name: value for name, value in conditions.items() if name not in OF_TASKS_ONLY}
+
+
+class _Curve(msgspec.Struct, frozen=True):
+    """A sweep. Its steps share its settings."""
+
+    settings: dict[str, Any]
+    steps: list[Run]
+
+    def runs(self) -> list[Run]:
+        return [msgspec.structs.replace(step, settings=self.settings) for step in self.steps]
 
 
 class _File(msgspec.Struct, frozen=True):
-    """On top is a run. A sweep has `steps` too, which share its settings, and `--engine both` has `engines`."""
+    """On top is a run. A sweep has `steps` too, and a comparison has `engines`, `policies` or `curves`."""
 
     version: int
     settings: dict[str, Any]
     steps: list[Run] = []
     engines: dict[str, Run] = {}
+    policies: dict[str, Run] = {}
+    curves: dict[str, _Curve] = {}
+    error: dict[str, str] = {}
+
+
+class Saved(NamedTuple):
+    """The content of a result file: at least one run, and why the measurement was incomplete, or ""."""
+
+    runs: list[Run]
+    error: str
 
 
 class Pair(NamedTuple):
@@ -80,7 +116,7 @@ class Pair(NamedTuple):
 
 
 def run_of(result: Result) -> Run:
-    """Return the run as `read_runs` would read it, apart from rounding."""
+    """Return the run as `read_saved` would read it, apart from rounding."""
     return Run(
         kind=result.kind,
         mode=result.mode,
@@ -93,8 +129,8 @@ def run_of(result: Result) -> Run:
     )
 
 
-def read_runs(path: Path) -> list[Run]:
-    """At least one. Raises: InvalidInput, for a file that is no result; OSError."""
+def read_saved(path: Path) -> Saved:
+    """Read a result file. Raises: InvalidInput, for a file that is no result; OSError."""
     with open(path, "rb") as file:
         raw = read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result")
     try:
@@ -105,9 +141,10 @@ def read_runs(path: Path) -> list[Run]:
             raise InvalidInput(
                 f"{path} has format version {found.version}, but this zcluster reads {VERSION}; measure again"
             )
-        if found.steps:
-            return [msgspec.structs.replace(step, settings=found.settings) for step in found.steps]
-        return list(found.engines.values()) or [msgspec.json.decode(data, type=Run)]
+        curves = list(found.curves.values()) or [_Curve(found.settings, found.steps)]
+        runs = [run for curve in curves for run in curve.runs()]
+        runs = runs or [*found.engines.values(), *found.policies.values()] or [msgspec.json.decode(data, type=Run)]
+        return Saved(runs, found.error.get("message", ""))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"
@@ -115,12 +152,16 @@ def read_runs(path: Path) -> list[Run]:
 
 
 def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
-    """Runs that are most alike: of the same engine with as many callers; else with as many callers; else of the same
-    engine; else the only one of each. What has no counterpart is left out. Raises: InvalidInput, if nothing has one.
+    """Pair the runs that are most alike, by the first rule that tells all runs of a file apart and finds a pair.
+
+    A run without a counterpart is left out. Raises: InvalidInput, if none has one.
     """
+    varying = [*_varying(a), *_varying(b)]
     likenesses: tuple[Callable[[Run], object], ...] = (
-        lambda run: (run.engine, run.callers),
+        lambda run: (run.cluster, run.callers),
+        lambda run: (_values(run, varying), run.callers),
         lambda run: run.callers,
+        lambda run: _values(run, varying),
         lambda run: run.engine,
         lambda run: None,
     )
@@ -129,8 +170,45 @@ def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
         common = [key for key in left if key in right]
         if common and len(left) == len(a) and len(right) == len(b):
             return [Pair(left[key], right[key]) for key in common]
+    if varying:
+        raise InvalidInput(f"nothing to compare: A and B have no run with the same {', '.join(dict.fromkeys(varying))}")
     callers = [", ".join(f"{run.callers}" for run in runs) for runs in (a, b)]
     raise InvalidInput(f"nothing to compare: A was measured with {callers[0]} callers, B with {callers[1]}")
+
+
+def _varying(runs: Sequence[Run]) -> list[str]:
+    """Name the cluster's settings that are not the same in all of these runs."""
+    return [name for name in CLUSTER_SETTINGS if len({_values(run, [name]) for run in runs}) > 1]
+
+
+def _values(run: Run, names: Sequence[str]) -> tuple[str, ...]:
+    conditions = run.conditions()
+    return tuple(str(conditions.get(name)) for name in names)
+
+
+def group_pairs(pairs: Sequence[Pair]) -> dict[str, list[Pair]]:
+    """Group the pairs by the cluster that A measured. The labels name what differs among them, or else the engine."""
+    names = _varying([pair.a for pair in pairs])
+    groups: dict[str, list[Pair]] = {}
+    for pair in pairs:
+        label = variant_label(pair.a.settings, names) or pair.a.engine
+        groups.setdefault(label, []).append(pair)
+    return groups
+
+
+def compared_setting(found: Mapping[str, object]) -> str | None:
+    """Return the cluster's setting in which A and B differ, if no other one of their `differences` shifts a figure."""
+    shifting = [name for name in found if name not in MAY_DIFFER]
+    if len(shifting) == 1 and shifting[0] in CLUSTER_SETTINGS:
+        return shifting[0]
+    return None
+
+
+def forbidding(found: Mapping[str, object]) -> list[str]:
+    """Name those of the `differences` that forbid a judgement."""
+    if compared_setting(found) is not None:
+        return []
+    return [name for name in found if name not in MAY_DIFFER]
 
 
 def differences(pairs: Sequence[Pair]) -> dict[str, tuple[Any, Any]]:
@@ -151,42 +229,60 @@ def difference_lines(found: dict[str, tuple[Any, Any]]) -> list[str]:
             f"{name} {' / '.join('-' if value is None else f'{value}' for value in found[name])}" for name in names
         )
 
-    forbids = [name for name in found if name not in MAY_DIFFER]
+    lines = []
+    compared = compared_setting(found)
+    if compared is not None:
+        lines.append(f"compared (A / B): {named([compared])}")
+    elif forbidding(found):
+        lines.append(f"NOT COMPARABLE, the settings differ (A / B): {named(forbidding(found))}")
     beside = [name for name in found if name in MAY_DIFFER]
-    lines = [f"NOT COMPARABLE, the settings differ (A / B): {named(forbids)}"] if forbids else []
-    return lines + ([f"{'also ' if forbids else ''}different (A / B): {named(beside)}"] if beside else [])
+    if beside and lines:
+        lines.append(f"also different (A / B): {named(beside)}")
+    elif beside:
+        lines.append(f"different (A / B): {named(beside)}")
+    return lines
 
 
 def ratio(pairs: Sequence[Pair], name: str) -> float | None:
     """B over A of one of FIGURES, the median over all pairs; None where no pair has one. No throughput is a figure, no
     latency is none.
     """
-    both = [(pair.a.figure(name), pair.b.figure(name)) for pair in pairs]
+    measured = [pair for pair in pairs if pair.a.operations and (pair.b.operations or name == THROUGHPUT)]
+    both = [(pair.a.figure(name), pair.b.figure(name)) for pair in measured]
     ratios = [b / a for a, b in both if a and (b or name == THROUGHPUT)]
     return median(ratios) if ratios else None
 
 
 def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
     """A sentence for each judged figure in which B is worse than A by more than `tolerance` (0.1: a tenth). Of several
-    pairs of an engine the median counts: single steps of a sweep are short, and chance.
+    pairs of a cluster the median counts: single steps of a sweep are short, and chance.
 
     Raises: InvalidInput, where the settings forbid a judgement, or A has nothing to be judged by.
     """
-    forbids = [name for name in differences(pairs) if name not in MAY_DIFFER]
+    forbids = forbidding(differences(pairs))
     if forbids:
         raise InvalidInput(
-            f"cannot compare: the settings differ ({', '.join(forbids)}); measure B with the settings of A"
+            f"cannot compare: the settings differ ({', '.join(forbids)}); "
+            "measure B with the load of A, and change at most one setting of the cluster"
         )
     worse = []
-    for engine in dict.fromkeys(pair.a.engine for pair in pairs):
-        alike = [pair for pair in pairs if pair.a.engine == engine]
+    for label, alike in group_pairs(pairs).items():
         if ratio(alike, THROUGHPUT) is None:
             raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
         for name in JUDGED:
             found = ratio(alike, name)
             if found is not None and (found < 1 - tolerance if name == THROUGHPUT else found > 1 + tolerance):
-                worse.append(f"{engine} {figure_title(name)}: {found:.2f} of A's".lstrip())
+                worse.append(f"{label} {figure_title(name)}: {found:.2f} of A's".lstrip())
+        failed_in_a = _failed_share([pair.a for pair in alike])
+        failed_in_b = _failed_share([pair.b for pair in alike])
+        if failed_in_b > failed_in_a + FAILURES_ADDED_MAX:
+            worse.append(f"{label} failed requests: {failed_in_b:.1%}, against {failed_in_a:.1%} of A's".lstrip())
     return worse
+
+
+def _failed_share(runs: Sequence[Run]) -> float:
+    errors = sum(run.errors for run in runs)
+    return errors / max(1, errors + sum(run.operations for run in runs))
 
 
 def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
@@ -196,17 +292,22 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
         rows = [[figure_title(name), *_cells(pairs[0], name)] for name in FIGURES]
         callers = f"{a.callers:,} CALLER{'S' * (a.callers != 1)}" if a.callers == b.callers else ""
         return [[callers, "A", "B", "B/A"], *rows, ["errors", f"{a.errors:,}", f"{b.errors:,}", ""]]
-    engines = len({pair.a.engine for pair in pairs}) > 1
-    header = ["ENGINE" if engines else "CALLERS"]
+    groups = group_pairs(pairs)
+    rows = []
+    for label, alike in groups.items():
+        for pair in alike:
+            cells = [cell for name in JUDGED for cell in _cells(pair, name)]
+            rows.append([label, f"{pair.a.callers:,}", *cells, f"{pair.a.errors:,}", f"{pair.b.errors:,}"])
+        if len(alike) > 1:
+            medians = [cell for name in JUDGED for cell in ("", "", _ratio_text(ratio(alike, name)))]
+            rows.append([label, "median", *medians, "", ""])
+    header = ["CLUSTER", "CALLERS"]
     for name in JUDGED:
         header += [f"{figure_title(name).upper()}: A", "B", "B/A"]
-    rows = [
-        [pair.a.engine if engines else f"{pair.a.callers:,}", *(cell for name in JUDGED for cell in _cells(pair, name))]
-        for pair in pairs
-    ]
-    if not engines:
-        rows.append(["median", *(cell for name in JUDGED for cell in ("", "", _ratio_text(ratio(pairs, name))))])
-    return [header, *rows]
+    table = [[*header, "ERRORS: A", "B"], *rows]
+    if len(groups) == 1:
+        return [row[1:] for row in table]
+    return table
 
 
 def figure_title(name: str) -> str:
@@ -214,6 +315,8 @@ def figure_title(name: str) -> str:
 
 
 def figure_text(run: Run, name: str) -> str:
+    if not run.operations:
+        return "-"
     return f"{run.figure(name):,.0f}" if name == THROUGHPUT else ms_text(run.figure(name))
 
 
@@ -232,6 +335,7 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
     found = differences(pairs)
     return {
         "alike": MAY_DIFFER.issuperset(found),
+        "compared": compared_setting(found),
         "differences": found,
         "ratio": ratios(pairs),
         "runs": [{"a": _run_to_json(pair.a), "b": _run_to_json(pair.b), "ratio": ratios([pair])} for pair in pairs],

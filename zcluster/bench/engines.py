@@ -83,7 +83,8 @@ class Measured:
 
 def median_result(results: Sequence[Result]) -> Result:
     """Several runs of the same load as one: operations, errors, seconds and unsent requests are added up, `max` is the
-    largest; throughput, percentiles and the generator's share are medians over the runs, each on its own.
+    largest; throughput, percentiles and the generator's share are medians over the runs, each on its own. Runs
+    that completed nothing have no figures, so they are left out of the medians.
     """
     assert results
     if len(results) == 1:
@@ -92,19 +93,20 @@ def median_result(results: Sequence[Result]) -> Result:
     for result in results:
         for name, count in result.errors_by_type.items():
             errors[name] = errors.get(name, 0) + count
-    services = [result.service for result in results if result.service is not None]
+    measured = [result for result in results if result.operations] or results
+    services = [result.service for result in measured if result.service is not None]
     return msgspec.structs.replace(
         results[0],
         seconds=sum(result.seconds for result in results),
         operations=sum(result.operations for result in results),
         errors=sum(result.errors for result in results),
-        latency=_median_summary([result.latency for result in results]),
+        latency=_median_summary([result.latency for result in measured]),
         service=_median_summary(services) if services else None,
         unsent=sum(result.unsent for result in results),
         generator_cpu=median(result.generator_cpu for result in results),
         errors_by_type=errors,
         gaps=(),
-        median_per_s=median(result.throughput_per_s for result in results),
+        median_per_s=median(result.throughput_per_s for result in measured),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -11,8 +11,11 @@ import msgspec
 from zcluster.bench.loops import Progress, Result
 from zcluster.bench.recorder import Summary
 from zcluster.errors import InvalidInput
+from zcluster.text.formatting import plural
 
 PERCENTILES: Final = ("p50", "p90", "p99", "p999", "max")
+SHARE_BEYOND: Final = {"p50": 0.5, "p90": 0.1, "p99": 0.01, "p999": 0.001, "max": 0.0}
+"""The share of the requests that may be slower than each percentile."""
 TITLES: Final = {"p999": "p99.9"}
 PROMISED: Final = (
     "kind",
@@ -54,15 +57,53 @@ def parse_objective(text: str) -> Objective:
 
 
 def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
-    """One sentence for each objective that was missed. Nothing measured misses every objective."""
+    """One sentence for each objective that was missed.
+
+    Nothing measured misses every objective. Failed requests have no latency, so an objective is also missed if their
+    share exceeds SHARE_BEYOND.
+    """
     missed = []
     for objective in objectives:
         reached = getattr(result.latency, objective.percentile)
         if not result.operations:
             missed.append(f"{objective.text}: nothing was measured")
+        elif result.errors > SHARE_BEYOND[objective.percentile] * (result.operations + result.errors):
+            missed.append(
+                f"{objective.text}: {result.errors:,} of {result.operations + result.errors:,} requests failed"
+            )
         elif reached > objective.limit_us:
             missed.append(f"{objective.text}: reached {ms_text(reached)} ms")
     return missed
+
+
+def variant_label(settings: Mapping[str, Any], names: Iterable[str]) -> str:
+    """Name a cluster by some of its settings.
+
+    >>> variant_label({"engine": "raft", "nodes": 5, "durability": "none"}, ["engine", "nodes", "durability"])
+    'raft, 5 nodes, durability none'
+    """
+    parts = []
+    for name in names:
+        value = settings.get(name)
+        if name in ("nodes", "workers") and isinstance(value, int):
+            parts.append(plural(value, name.removesuffix("s")))
+        elif name == "durability":
+            parts.append(f"durability {value}")
+        else:
+            parts.append(str(value))
+    return ", ".join(parts)
+
+
+def shared_settings(settings: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Merge the settings of several runs for `header`. Values that differ become text, such as "3/5"."""
+    merged = {}
+    for name, first in settings[0].items():
+        values = dict.fromkeys(str(each.get(name)) for each in settings)
+        if len(values) == 1:
+            merged[name] = first
+        else:
+            merged[name] = "/".join(values)
+    return merged
 
 
 def subject(known: Mapping[str, Any], engine: str = "") -> str:
@@ -77,8 +118,13 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
     elif "record_size" in known:
         parts.append(f"{known['record_size']} B records · {known['batch']:,} in each append")
     else:
-        workers = known.get("workers", 0) * known.get("nodes", 0)
-        parts.append(f"{known.get('task', 'no-op')} tasks" + (f" · {workers} workers" if workers else ""))
+        parts.append(f"{known.get('task', 'no-op')} tasks")
+        workers = known.get("workers", 0)
+        nodes = known.get("nodes", 0)
+        if isinstance(workers, str) or isinstance(nodes, str):  # see `shared_settings`
+            parts.append(f"workers per node {workers}")
+        elif workers and nodes:
+            parts.append(f"{workers * nodes} workers")
         if "balance" in known:
             parts.append(str(known["balance"]))
     return " · ".join(parts)
@@ -113,6 +159,8 @@ def progress_line(progress: Progress) -> str:
 
 def table(result: Result) -> str:
     """The figures: a line a kind of latency, in milliseconds, and one line for the rest."""
+    if not result.operations:
+        return f"no result: no request was completed · errors {result.errors:,}"
     lines = [" " * 10 + "".join(f"{TITLES.get(name, name):>9}" for name in PERCENTILES) + "   ms"]
     rows = [("latency" if result.service is None else "response", result.latency)]
     if result.service is not None:

@@ -28,7 +28,7 @@ Logic that a Python program could also use belongs in the layers below.
     history       events, logs
     faults        kill, pause, resume; partition, slow, flaky, heal
     proof         sim, check, chaos
-    bench         bench kv, tasks, streams, sweep, compare
+    bench         bench kv, tasks, streams, compare; `bench_sweep` has sweep, `bench_shared` what both need
     doctor        doctor
     demo          demo; `words` is its task, `demo_job` its job
 

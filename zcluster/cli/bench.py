@@ -1,4 +1,4 @@
-"""The `bench` commands: kv, tasks, streams, sweep, compare. A thin layer over `zcluster.bench`.
+"""The `bench` commands: kv, tasks, streams, compare (see also `bench_sweep`). A thin layer over `zcluster.bench`.
 
 Results are shown however a run ends: completed rounds and steps count, and an interrupted one does not.
 """
@@ -6,22 +6,33 @@ Results are shown however a run ends: completed rounds and steps count, and an i
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import chdir, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import chdir
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
 from zcluster.cli.app import CHECK_FAILED, App, check_reader, pass_app
-from zcluster.cli.arguments import DURATION, NEW_FILE, SHARE, output_option, take_output, write_result, write_text
+from zcluster.cli.arguments import DURATION, SHARE, output_option, write_result
+from zcluster.cli.bench_shared import (
+    BOTH,
+    POLICY_WORKERS,
+    Values,
+    check_belongs_together,
+    distinct_values,
+    no_result,
+    reason,
+    why_nothing,
+)
+from zcluster.cli.bench_sweep import sweep
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.signals import on_termination
 from zcluster.text.engine_words import leader_word
+from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
     from zcluster.bench import Objective, Progress, Result
     from zcluster.bench.engines import Measured, Plan
     from zcluster.bench.failover import Outage
@@ -29,17 +40,8 @@ if TYPE_CHECKING:
     from zcluster.bench.workload import KvWork
 
 F = TypeVar("F", bound=Callable[..., Any])
-BOTH: Final = "both"
 ROUNDS: Final = 3
 KILLS: Final = 5
-POLICY_WORKERS: Final = 4
-OF_PRIVATE_CLUSTERS: Final = {
-    "nodes": "-n",
-    "durability": "--durability",
-    "transport": "--transport",
-    "rounds": "--rounds",
-    "failover": "--failover",
-}
 
 _LOAD_OPTIONS: Final = (
     click.option("--callers", type=int, default=16, metavar="N", help="Number of concurrent requests (default 16)."),
@@ -83,6 +85,23 @@ def bench(ctx: click.Context) -> None:
     ctx.call_on_close(lambda: LOGGER.removeHandler(to_stderr))
 
 
+bench.add_command(sweep)
+
+
+def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any, ...]) -> Any:
+    """Return the last value of an option, with a warning if it replaces another: `bench kv` compares only engines."""
+    if not given:
+        return None
+    if len(set(given)) > 1:
+        option = parameter.opts[-1]
+        ctx.ensure_object(App).say(
+            escape(
+                f"Only {option} {given[-1]} is measured; to compare: bench sweep {option} {','.join(map(str, given))}"
+            )
+        )
+    return given[-1]
+
+
 @bench.command("kv")
 @load_options
 @click.option(
@@ -91,12 +110,31 @@ def bench(ctx: click.Context) -> None:
 @click.option("--value-size", type=int, default=256, metavar="BYTES", help="Size of each value (default 256).")
 @click.option(
     "--engine",
-    type=click.Choice(["raft", "paxos", "both"]),
+    type=Values(click.Choice(["raft", "paxos", BOTH])),
+    multiple=True,
+    callback=distinct_values,
+    metavar="[raft|paxos|both]",
     help="Measure temporary clusters with this consensus engine; `both` compares the two.",
 )
-@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: number of nodes (default 3).")
-@click.option("--durability", metavar="MODE", help="With --engine: fsync (default), interval:10ms, none.")
-@click.option("--transport", metavar="KIND", help="With --engine: ipc (default), tcp.")
+@click.option(
+    "-n",
+    "--nodes",
+    type=int,
+    multiple=True,
+    callback=_last_value,
+    metavar="N",
+    help="With --engine: number of nodes (default 3).",
+)
+@click.option(
+    "--durability",
+    multiple=True,
+    callback=_last_value,
+    metavar="MODE",
+    help="With --engine: fsync (default), interval:10ms, none.",
+)
+@click.option(
+    "--transport", multiple=True, callback=_last_value, metavar="KIND", help="With --engine: ipc (default), tcp."
+)
 @click.option(
     "--rounds",
     type=int,
@@ -127,14 +165,17 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
     """
     from zcluster.bench.workload import KvWork
 
-    engine: str | None = given["engine"]
-    check_belongs_together(app, engine, given)
+    engines = given["engine"]
+    check_belongs_together(app, bool(engines), given)
     work = KvWork(read_ratio=read_ratio, value_size=value_size).check()
-    if engine is None:
+    if not engines:
         ctx.exit(_measure(app, given, work))
+    engine = engines[0]
+    if len(engines) > 1:
+        engine = BOTH
     load, objectives = _understood(given)
     outcome = measure_engines(app, plan_engines(engine, given, load, work), objectives)
-    code = _conclude(app, given, outcome.encoded, outcome.missed, nothing=outcome.nothing)
+    code = _conclude(app, given, outcome.encoded, outcome.missed, outcome.runs)
     if outcome.cut_short is not None:
         raise outcome.cut_short  # what there is has been said: this adds the reason, and the exit code
     ctx.exit(code)
@@ -144,9 +185,11 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
 @load_options
 @click.option(
     "--balance",
+    type=Values(click.STRING),
     multiple=True,
-    metavar="POLICY",
-    help="Compare this policy, such as module:function, with the built-in ones. Repeatable.",
+    callback=distinct_values,
+    metavar="POLICY,…",
+    help="Compare these policies, such as random or module:function. A single one is compared with the built-in ones.",
 )
 @click.option("-w", "--workers", type=int, metavar="N", help="When comparing policies: number of workers (default 4).")
 @pass_app
@@ -178,7 +221,7 @@ def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: in
 def _compare_policies(
     app: App, given: dict[str, Any], chosen: tuple[str, ...], workers: int | None, directory: str = "."
 ) -> int:
-    """Measure the chosen policies, whose modules are in `directory`, and the built-in ones. Returns: the exit code."""
+    """Measure the chosen policies, whose modules are in `directory`, and compare them. Returns: the exit code."""
     from zcluster.admin.directory import check_balance
     from zcluster.bench import balancing, check_objectives
     from zcluster.bench.report import progress_line
@@ -189,7 +232,7 @@ def _compare_policies(
     workers = POLICY_WORKERS if workers is None else workers
     if not 2 <= workers <= WORKERS_MAX:
         raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")
-    policies = balancing.with_built_in(chosen)
+    policies = balancing.policies_to_compare(chosen)
     trials: list[balancing.Trial] = []
     cut_short: BaseException | None = None
 
@@ -215,7 +258,10 @@ def _compare_policies(
     app.show("\n".join(plain_table(*balancing.trials_table(trials))))
     first, failed = trials[0].result, [trial for trial in trials if trial.failure]
     missed = check_objectives(first, objectives)
-    code = _conclude(app, given, balancing.trials_to_json(trials), missed, nothing=not first.operations)
+    encoded = balancing.trials_to_json(trials)
+    if cut_short is not None:
+        encoded["error"] = reason(cut_short)
+    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials])
     for trial in failed if not app.json else ():
         app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
     if cut_short is not None:
@@ -244,9 +290,11 @@ def streams(ctx: click.Context, app: App, /, value_size: int, batch: int | None,
     with app.connect() as client:
         on_progress = _announce(app, header(load.callers, stream_settings(client, load, work)), load)
         result, rates = run_streams(client, load, work, on_progress)
-    app.show(f"{table(result)}\n{rates_table(rates)}")
+    app.show(table(result))
+    if result.operations:
+        app.show(rates_table(rates))
     missed = check_objectives(result, objectives)
-    ctx.exit(_conclude(app, given, to_json(result) | rates, missed, nothing=not result.operations))
+    ctx.exit(_conclude(app, given, to_json(result) | rates, missed, [("", result)]))
 
 
 def _announce(app: App, header: str, load: Load) -> OnProgress:
@@ -278,7 +326,7 @@ def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
         result = run_tasks(client, load, on_progress) if work is None else run_kv(client, load, work, on_progress)
     app.show(table(result))
     missed = check_objectives(result, objectives)
-    return _conclude(app, given, to_json(result), missed, nothing=not result.operations)
+    return _conclude(app, given, to_json(result), missed, [("", result)])
 
 
 def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
@@ -293,18 +341,34 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
     return load, objectives
 
 
-def _conclude(app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], *, nothing: bool) -> int:
-    """Emit and keep the JSON, say what was missed. Returns: the exit code."""
+def _conclude(
+    app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], runs: Sequence[tuple[str, Result]]
+) -> int:
+    """Emit and keep the JSON, say what was missed. If no run has completed anything, no file is replaced.
+
+    Args:
+        runs: every run with its name, which is empty for the running cluster.
+    Returns: the exit code.
+    """
     if given["slo"]:
         encoded["slo"] = {"objectives": [part.strip() for text in given["slo"] for part in text.split(",")]}
         encoded["slo"]["missed"] = missed
-    write_result(given["output"], encoded)
+    failures = []
+    for name, result in runs:
+        if result.operations:
+            continue
+        if name:
+            failures.append(f"{name}: {why_nothing(result)}")
+        else:
+            failures.append(f"{why_nothing(result)}; see: {app.command} status")
+    if failures:
+        encoded.setdefault("error", no_result("; ".join(failures)))
+    if len(failures) < len(runs):
+        write_result(given["output"], encoded)
     app.emit(encoded)
-    if nothing:
-        types = encoded.get("errors_by_type", {})
-        why = f": {', '.join(types)}" if types else ""
-        see = "" if given.get("engine") else f"; see: {app.command} status"  # private clusters are gone
-        app.error(f"no request succeeded{why}{see}")
+    for failure in failures:
+        app.error(failure)
+    if failures:
         return CHECK_FAILED
     if not app.json:
         for sentence in missed:
@@ -327,19 +391,32 @@ RESULT: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float | None) -> None:
     """Compare two result files of `bench … -o FILE`, and show how their settings differ.
 
-    "Worse" means lower throughput, or a higher p50 or p99. Sweeps are compared by the median over the caller counts
-    that both have. Runs with different settings are shown but not judged; with --tolerance they are an error.
+    "Worse" means lower throughput, a higher p50 or p99, more failed requests, or a measurement that did not finish.
+    Sweeps are compared by the median over the caller counts that both have.
+
+    The runs may differ in one setting of the cluster, such as the engine, the number of nodes or the balancing policy.
+    Runs that differ in more, or in their load, are shown but not judged; with --tolerance they are an error.
     """
     from zcluster.bench import comparison
+    from zcluster.errors import InvalidInput
 
-    files = {"A": (a, comparison.read_runs(a)), "B": (b, comparison.read_runs(b))}
+    saved = {"A": comparison.read_saved(a), "B": comparison.read_saved(b)}
+    files = {"A": (a, saved["A"].runs), "B": (b, saved["B"].runs)}
+    for name, (path, runs) in files.items():
+        is_judged = name == "B" and tolerance is not None  # then it is worse than any A
+        if not is_judged and not any(run.operations for run in runs):
+            raise InvalidInput(f"{path} is no result, because no request succeeded in it; measure it again")
     pairs = comparison.pair_runs(*(runs for _, runs in files.values()))
     for name, (path, runs) in files.items():
         app.show(f"{name}  {path}" + (f"   {len(pairs)} of its {len(runs)} runs" if len(runs) > len(pairs) else ""))
+        if saved[name].error:
+            app.show(escape(f"   incomplete: {saved[name].error}"))
     for line in comparison.difference_lines(comparison.differences(pairs)):
-        app.show(line)
+        app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
     worse = comparison.find_worse(pairs, tolerance) if tolerance is not None else []
+    if tolerance is not None and saved["B"].error:
+        worse.append(escape(f"it is incomplete: {saved['B'].error}"))
     app.outcome = CHECK_FAILED if worse else 0
     app.show("\n".join(["", *plain_table(header, rows)]))
     app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), "tolerance": tolerance, "worse": worse})
@@ -349,22 +426,6 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
 
 
 # -- private clusters of an engine, or of both in turn ----------------------------------------------------------------
-
-
-def check_belongs_together(app: App, engine: str | None, given: dict[str, Any]) -> None:
-    """Raises: click.UsageError, for options of a running cluster with `--engine`, or of private ones without."""
-    if engine is None:
-        for name, option in OF_PRIVATE_CLUSTERS.items():
-            if given.get(name) is not None:
-                raise click.UsageError(
-                    f"{option} applies only to temporary clusters: add --engine raft or paxos. Without --engine, the "
-                    f"running cluster {app.name!r} is measured with its own settings"
-                )
-    elif app.cluster_given is not None:
-        raise click.UsageError(
-            f"--engine and -c contradict each other: --engine measures temporary clusters, not cluster {app.name!r}. "
-            "Use only one of them"
-        )
 
 
 def plan_engines(engine: str, given: dict[str, Any], load: Load, work: KvWork) -> Plan:
@@ -411,6 +472,8 @@ class Teller:
             f"{result.throughput_per_s:9,.0f}/s  p50 {ms_text(latency.p50)}  p99 {ms_text(latency.p99)}"
             f"  max {ms_text(latency.max)} ms  errors {result.errors}"
         )
+        if not result.operations:
+            figures = f"no result  errors {result.errors}"
         self._app.step(self._title(number, engine), figures, seconds)
 
     def killed(self, number: int, engine: str, kill: int, outage: Outage) -> None:
@@ -419,12 +482,12 @@ class Teller:
 
 
 class Outcome(NamedTuple):
-    """encoded: the object for --json. missed: a sentence for each objective that was. nothing: of some engine no
-    request succeeded. cut_short: what ended it early."""
+    """encoded: the object for --json. missed: a sentence for each objective that was. runs: each round with its
+    name. cut_short: what ended it early."""
 
     encoded: dict[str, Any]
     missed: list[str]
-    nothing: bool
+    runs: list[tuple[str, Result]]
     cut_short: BaseException | None
 
 
@@ -455,14 +518,12 @@ def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outc
         for name, result in results.items()
         for sentence in check_objectives(result, objectives)
     ]
-    return Outcome(encoded, missed, not all(result.operations for result in results.values()), cut_short)
-
-
-def reason(cut_short: BaseException) -> dict[str, str]:
-    """Why a measurement ended early, as part of its result."""
-    if isinstance(cut_short, KeyboardInterrupt):
-        return {"type": "Interrupted", "message": "interrupted"}
-    return {"type": type(cut_short).__name__, "message": str(cut_short)}
+    runs = [
+        (f"{name}, round {number}", result)
+        for name, each in measured.items()
+        for number, result in enumerate(each.results, start=1)
+    ]
+    return Outcome(encoded, missed, runs, cut_short)
 
 
 def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None:
@@ -484,139 +545,3 @@ def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None
     app.show(table(result))
     if each.outages:
         app.show(f"recovery {recovery_text(each)} ms · {len(each.outages)} × SIGKILL of the {leader_word(engine)}")
-
-
-# -- bench sweep ------------------------------------------------------------------------------------------------------
-
-
-@bench.command("sweep")
-@click.argument("what", type=click.Choice(["kv", "tasks"]), default="kv", metavar="[kv|tasks]")
-@click.option("--callers-max", type=int, default=4096, metavar="N", help="Maximum number of callers (default 4096).")
-@click.option(
-    "--duration", type=DURATION, default=2.0, metavar="TIME", help="How long to measure each step (default 2s)."
-)
-@click.option(
-    "--warmup",
-    type=DURATION,
-    default=0.5,
-    metavar="TIME",
-    help="Warm-up time of each step, not measured (default 500ms).",
-)
-@click.option(
-    "--read-ratio", type=float, metavar="X", help="With kv: fraction of reads, 0 to 1 (default 0: writes only)."
-)
-@click.option("--value-size", type=int, metavar="BYTES", help="With kv: size of each value (default 256).")
-@output_option
-@click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curve to FILE as SVG.")
-@click.option(
-    "--engine", type=click.Choice(["raft", "paxos"]), help="Measure a temporary cluster with this consensus engine."
-)
-@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: number of nodes (default 3).")
-@click.option("--durability", metavar="MODE", help="With --engine: fsync (default), interval:10ms, none.")
-@click.option("--transport", metavar="KIND", help="With --engine: ipc (default), tcp.")
-@pass_app
-@click.pass_context
-def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
-    """Measure throughput against latency with 1, 2, 4, … callers, until two steps in a row gain less than 5%.
-
-    The loop is closed: each caller waits for its response before it sends the next request, so each step is a load that
-    the cluster can sustain. Use an open loop (bench kv --rate) to see how a stall delays the requests that arrive in
-    it.
-
-    The knee is the step with the highest ratio of throughput to latency (p50). Up to the knee, doubling the callers
-    adds more throughput than latency. Ctrl-C stops the sweep and shows the completed steps.
-    """
-    from zcluster.bench.report import subject
-    from zcluster.bench.sweep import curve_to_json, find_knee, knee_line, to_svg, to_text
-    from zcluster.errors import Error
-
-    load, work = _understood_steps(app, what, given)
-    steps: list[Result] = []
-    cut_short: BaseException | None = None
-    try:
-        with _client_of(app, what, given) as client:
-            _measure_steps(app, client, load, work, given["callers_max"], steps)
-    except (KeyboardInterrupt, Error) as error:
-        if not steps:
-            raise
-        cut_short = error
-    encoded = curve_to_json(steps)
-    if cut_short is not None:
-        encoded["error"] = reason(cut_short)
-    write_result(given["output"], encoded)
-    if steps[0].operations:
-        knee = find_knee(steps)
-        app.show("\n".join(["", *to_text(steps, knee), "", knee_line(steps)]))
-        if given["svg"] is not None:
-            settings = knee.settings
-            title = f"Throughput and latency: zcluster {what}"
-            drawing = to_svg(steps, knee, title, f"{subject(settings)} · {settings['cores']} cores")
-            write_text(given["svg"], drawing)
-    app.emit(encoded)
-    if cut_short is not None:
-        raise cut_short  # what there is has been said: this adds the reason, and the exit code
-    if not steps[-1].operations:
-        types = ", ".join(steps[-1].errors_by_type)
-        callers = plural(steps[-1].callers, "caller")
-        app.error(f"with {callers} no request succeeded" + (f": {types}" if types else ""))
-        ctx.exit(CHECK_FAILED)
-
-
-def _understood_steps(app: App, what: str, given: dict[str, Any]) -> tuple[Load, KvWork | None]:
-    """Each step's load, and the work of `kv`; None: tasks.
-
-    Raises: click.UsageError, InvalidInput, for all that is wrong with the options.
-    """
-    from zcluster.bench.loops import Load
-    from zcluster.bench.workload import KvWork
-
-    check_belongs_together(app, given["engine"], given)
-    load = Load(callers=given["callers_max"], duration_s=given["duration"], warmup_s=given["warmup"]).check()
-    chosen = {name: given[name] for name in ("read_ratio", "value_size") if given[name] is not None}
-    if what == "kv":
-        return load, KvWork(**chosen).check()
-    if chosen:
-        raise click.UsageError(
-            f"--{next(iter(chosen)).replace('_', '-')} applies only to kv: tasks do not read or write values"
-        )
-    return load, None
-
-
-@contextmanager
-def _client_of(app: App, what: str, given: dict[str, Any]) -> Iterator[Client]:
-    """Of the running cluster, or of a private one that ends with the block."""
-    if given["engine"] is None:
-        with app.connect(workers=what == "tasks") as client:
-            yield client
-        return
-    from zcluster.bench.engines import start_private
-    from zcluster.config import make_settings
-
-    chosen = {name: given[name] for name in ("engine", "nodes", "durability", "transport") if given[name] is not None}
-    settings = make_settings(**chosen, workers=int(what == "tasks"))
-    app.transient("   starting a cluster …")
-    with start_private(settings) as cluster, cluster.connect() as client:
-        yield client
-
-
-def _measure_steps(
-    app: App, client: Client, load: Load, work: KvWork | None, callers_max: int, steps: list[Result]
-) -> None:
-    """Show each step as soon as it is measured, and add it to `steps`."""
-    from zcluster.bench import header, sweep
-    from zcluster.bench.report import progress_line
-    from zcluster.bench.workload import kv_settings, task_settings
-
-    settings = task_settings(client, load) if work is None else kv_settings(client, load, work)
-    app.show(header("1, 2, 4, …", settings))
-    app.show(sweep.STEP_TITLES)
-    app.transient("   warming up …")
-
-    def on_progress(now: Progress) -> None:
-        check_reader()
-        app.transient(progress_line(now))
-
-    for step in sweep.run_sweep(client, load, work, callers_max, on_progress):
-        steps.append(step)
-        app.show(sweep.step_line(step))
-        app.transient("   next step …")

@@ -18,7 +18,7 @@ from zcluster.bench.comparison import (
     differences,
     find_worse,
     pair_runs,
-    read_runs,
+    read_saved,
 )
 from zcluster.bench.loops import Result
 from zcluster.bench.report import to_json
@@ -33,7 +33,7 @@ def read(tmp_path: Path) -> Any:
     def call(encoded: dict[str, Any]) -> list[Run]:
         path = tmp_path / "result.json"
         path.write_text(json.dumps({"version": 1, **encoded}))
-        return read_runs(path)
+        return read_saved(path).runs
 
     return call
 
@@ -83,6 +83,34 @@ def test_differing_settings_forbid_judgement(read: Any) -> None:
         find_worse(pairs, 0.1)
 
 
+@pytest.mark.parametrize("change", [{"engine": "paxos", "workers": 0}, {"nodes": 5}, {"balance": "random"}])
+def test_one_setting_of_the_cluster_may_differ(read: Any, change: dict[str, Any]) -> None:
+    name = next(iter(change))
+    kind = {"balance": "tasks"}.get(name, "kv")
+    pairs = pair_runs(read(single(kind=kind)), read(single(kind=kind, settings=SETTINGS | change, operations=70_000)))
+    assert difference_lines(differences(pairs)) == [f"compared (A / B): {name} {SETTINGS[name]} / {change[name]}"]
+    assert find_worse(pairs, 0.1) == ["raft operations/s: 0.50 of A's"]
+    assert comparison_to_json(pairs)["compared"] == name
+
+
+def test_two_settings_of_the_cluster_may_not_differ(read: Any) -> None:
+    pairs = pair_runs(read(single()), read(single(settings=SETTINGS | {"engine": "paxos", "nodes": 5})))
+    with pytest.raises(InvalidInput, match=r"the settings differ \(engine, nodes\)"):
+        find_worse(pairs, 0.1)
+
+
+def test_each_policy_of_a_file_is_judged(read: Any) -> None:
+    def policies(**operations: int) -> dict[str, Any]:
+        runs = {
+            name: single(kind="tasks", settings=SETTINGS | {"balance": name}, operations=count)
+            for name, count in operations.items()
+        }
+        return single() | {"policies": runs}
+
+    pairs = pair_runs(read(policies(round_robin=10, random=10)), read(policies(random=5, round_robin=10)))
+    assert find_worse(pairs, 0.1) == ["random operations/s: 0.50 of A's"]
+
+
 def test_differing_versions_are_judged(read: Any) -> None:
     pairs = pair_runs(read(single()), read(single(settings=SETTINGS | {"python": "3.12.1"})))
     assert find_worse(pairs, 0.1) == []
@@ -117,6 +145,11 @@ def test_sweeps_are_judged_by_median(read: Any) -> None:
     assert find_worse(pair_runs(read(both()), read(slower)), 0.1) == ["paxos operations/s: 0.50 of A's"]
 
 
+def test_failed_requests_make_a_fast_run_worse(read: Any) -> None:
+    pairs = pair_runs(read(single(operations=900)), read(single(operations=900, errors=100)))
+    assert find_worse(pairs, 0.2) == ["raft failed requests: 10.0%, against 0.0% of A's"]
+
+
 def test_no_judgement_without_success(read: Any) -> None:
     with pytest.raises(InvalidInput, match="no request succeeded in A"):
         find_worse(pair_runs(read(to_json(step(1, 0))), read(to_json(step(1, 10)))), 0.1)
@@ -141,18 +174,18 @@ def test_a_file_that_is_no_result_is_named(tmp_path: Path, text: str) -> None:
     path = tmp_path / "other.json"
     path.write_text(text)
     with pytest.raises(InvalidInput, match=r"other\.json is not a benchmark result .*zcluster bench kv -o FILE"):
-        read_runs(path)
+        read_saved(path)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_byte_order_mark_is_read_over(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "edited.json"
     path.write_text(json.dumps(single() | {"version": 1}), encoding=encoding)
-    assert [run.callers for run in read_runs(path)] == [64]
+    assert [run.callers for run in read_saved(path).runs] == [64]
 
 
 def test_a_result_of_another_version_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "newer.json"
     path.write_text(json.dumps(single() | {"version": 2}))
     with pytest.raises(InvalidInput, match="has format version 2"):
-        read_runs(path)
+        read_saved(path)

@@ -123,6 +123,11 @@ def test_missed_objective_names_reached_value() -> None:
     assert check_objectives(result(), [parse_objective("p99=2ms")]) == ["p99=2ms: reached 5.10 ms"]
 
 
+def test_failed_requests_miss_the_objectives_that_leave_no_room_for_them() -> None:
+    objectives = [parse_objective(text) for text in ("p90=1s", "p99=1s")]
+    assert check_objectives(result(operations=95, errors=5), objectives) == ["p99=1s: 5 of 100 requests failed"]
+
+
 def test_nothing_measured_misses_every_objective() -> None:
     assert check_objectives(result(operations=0), [parse_objective("p99=1s")]) == ["p99=1s: nothing was measured"]
 

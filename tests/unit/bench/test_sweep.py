@@ -9,19 +9,10 @@ import pytest
 from tests.unit.bench.fakes import FakeClient
 from tests.unit.bench.test_report import result
 from zcluster.bench.loops import Load, Result
+from zcluster.bench.plot import Scale, ticks, to_svg, to_text
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import PROMISED
-from zcluster.bench.sweep import (
-    Scale,
-    curve_to_json,
-    find_knee,
-    knee_line,
-    run_steps,
-    run_sweep,
-    ticks,
-    to_svg,
-    to_text,
-)
+from zcluster.bench.sweep import Curve, curve_to_json, find_knee, run_steps, run_sweep, summary_lines
 from zcluster.bench.workload import KvWork
 
 SVG = "{http://www.w3.org/2000/svg}"
@@ -60,11 +51,20 @@ def test_steps_are_yielded_at_once() -> None:
 
 def test_knee_has_most_throughput_per_latency() -> None:
     assert find_knee(CURVE).callers == 4
-    assert find_knee([step(1, 0), step(2, 10)]).callers == 2
-    assert knee_line(CURVE).splitlines() == [
+    assert find_knee([*CURVE, step(32, 0)]).callers == 4
+    assert summary_lines([Curve("", CURVE)]) == [
         "knee  4 callers: 300/s, p50 1.30, p99 3.90 ms",
         "peak  8 callers: 310/s, p50 2.60, p99 7.80 ms",
     ]
+
+
+@pytest.mark.parametrize("steps", [CURVE[:1], CURVE[:3], [*CURVE[:3], step(8, 0)], [*CURVE, step(32, 400, 9000.0)]])
+def test_a_sweep_that_still_rises_has_no_knee(steps: list[Result]) -> None:
+    curves = [Curve("", steps)]
+    assert curve_to_json(steps)["knee"] is None
+    assert summary_lines(curves)[0].startswith("no knee")
+    assert "┊" not in "".join(to_text(curves))
+    assert "<circle" not in to_svg(curves, "", "")
 
 
 def test_curve_json() -> None:
@@ -83,30 +83,38 @@ def test_each_step_has_its_callers_under_way(work: KvWork | None, kind: str) -> 
     assert client.aio.kv.outstanding_max == (2 if work else 0)
 
 
-def test_svg_shows_every_step() -> None:
-    steps = [*CURVE, step(32, 0)]  # without any success: nothing to draw
-    root = ElementTree.fromstring(to_svg(steps, CURVE[2], "a < b & c", "2 cores"))
-    texts = [text.text for text in root.iter(f"{SVG}text")]
-    assert {"a < b & c", "2 cores", "knee", "p50", "p99", "latency, ms"} <= set(texts)
-    assert texts[-5:] == ["1", "2", "4", "8", "16"]
+def test_svg_shows_every_step_of_every_curve() -> None:
+    curves = [
+        Curve("a < b", [*CURVE, step(32, 0)]),  # without any success: nothing to draw
+        Curve("faster", [step(1, 5000, 100.0), step(2, 9000, 200.0)]),
+        Curve("broken", [step(1, 0)]),
+    ]
+    root = ElementTree.fromstring(to_svg(curves, "a & c", "2 cores"))
+    assert {"a & c", "2 cores", "latency, ms"} <= {text.text for text in root.iter(f"{SVG}text")}
+    groups = list(root.iter(f"{SVG}g"))
+    assert [group.find(f"{SVG}text").text for group in groups] == [
+        "a < b: at most 310/s",
+        "faster: at most 9,000/s; no knee, still rising",
+        "broken: no result",
+    ]
     for name in ("p50", "p99"):
-        points = [point for point in root.iter(f"{SVG}circle") if point.get("class") == name]
-        assert len(points) == 5
-        assert all(
-            64 <= float(point.get("cx", 0)) <= 730 and 72 <= float(point.get("cy", 0)) <= 388 for point in points
-        )
+        lines = [group.find(f"{SVG}polyline[@class='{name}']").get("points").split() for group in groups]
+        assert [len(line) for line in lines] == [5, 2, 0]
+        for point in (*lines[0], *lines[1]):
+            x, y = map(float, point.split(","))
+            assert 64 <= x <= 730 and 125 <= y <= 455
 
 
 def test_text_curve_shows_knee() -> None:
-    lines = to_text(CURVE, CURVE[2])
+    lines = to_text([Curve("", CURVE)])
     assert max(map(len, lines)) <= 80
     assert "".join(lines[1:]).count("●") == 5
     assert "┊" in lines[1]
 
 
 def test_one_step_is_a_curve_too() -> None:
-    assert to_svg(CURVE[:1], CURVE[0], "", "").count("<circle") == 2
-    assert to_text(CURVE[:1], CURVE[0])
+    assert to_svg([Curve("", CURVE[:1])], "", "").count("<title>") == 2
+    assert to_text([Curve("", CURVE[:1])])
 
 
 @pytest.mark.parametrize(("low", "high"), [(0.0013, 0.002), (1.0, 1.0), (7.0, 31_000.0), (9.99, 10.01)])

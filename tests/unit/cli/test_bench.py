@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from tests.unit.bench.test_engines import measured_as
 from tests.unit.bench.test_sweep import CURVE, step
@@ -137,9 +140,16 @@ def test_missed_objective_is_8(run: Run, bench: FakeBench) -> None:
 
 def test_measuring_nothing_is_8(run: Run, bench: FakeBench) -> None:
     bench.operations = 0
-    done = run("bench", "kv")
+    Path("earlier.json").write_text("kept")
+    done = run("bench", "kv", "-o", "earlier.json")
     assert done.exit_code == 8
-    assert done.stderr.endswith("error: no request succeeded; see: zcluster status\n")
+    assert done.stderr.endswith("raise --duration; see: zcluster status\n")
+    assert "no result" in done.stdout and "p50" not in done.stdout
+    assert Path("earlier.json").read_text() == "kept"
+    Path("empty.json").write_text(run("bench", "kv", "--json").stdout)
+    assert json.loads(Path("empty.json").read_text())["error"]["type"] == "NoResult"
+    compared = run("bench", "compare", "empty.json", "empty.json")
+    assert (compared.exit_code, compared.stdout) == (2, "")
 
 
 @pytest.mark.parametrize(
@@ -202,6 +212,12 @@ def test_options_become_a_plan(run: Run, rounds: FakeRounds) -> None:
     assert (chosen.load, chosen.work) == (Load(callers=64, duration_s=2.0), KvWork(read_ratio=0.9))
     known = chosen.settings
     assert (known.nodes, known.durability, known.transport) == (5, "none", "tcp")
+
+
+def test_a_repeated_option_is_never_dropped_in_silence(run: Run, rounds: FakeRounds) -> None:
+    done = run("bench", "kv", "--engine", "raft", "--engine", "paxos", "-n", "3", "-n", "5")
+    assert (rounds.plans[0].engines, rounds.plans[0].settings.nodes) == (("raft", "paxos"), 5)
+    assert "to compare: bench sweep --nodes 3,5" in done.stderr
 
 
 def test_defaults_of_one_engine(run: Run, rounds: FakeRounds) -> None:
@@ -322,6 +338,8 @@ def test_interrupted_sweep_keeps_steps(run: Run, sweep: FakeSweep) -> None:
     found = json.loads(done.stdout)
     assert (len(found["steps"]), found["error"]["type"]) == (5, "Interrupted")
     assert json.loads(Path("a.json").read_text()) == found
+    judged = run("bench", "compare", "a.json", "a.json", "--tolerance", "10%")
+    assert (judged.exit_code, judged.stderr) == (8, "error: B is worse: it is incomplete: interrupted\n")
 
 
 @pytest.mark.parametrize("steps", [[step(1, 0)], [step(1, 10), step(2, 0)]])
@@ -329,7 +347,8 @@ def test_sweep_without_success_is_8(run: Run, sweep: FakeSweep, steps: list[Resu
     sweep.steps = steps
     done = run("bench", "sweep", "--svg", "a.svg")
     assert done.exit_code == 8
-    assert f"error: with {len(steps)} caller{'s' * (len(steps) > 1)} no request succeeded" in done.stderr
+    assert f"error: with {len(steps)} caller{'s' * (len(steps) > 1)} no request " in done.stderr
+    assert Path("a.svg").exists() == (len(steps) > 1)
 
 
 @pytest.mark.parametrize(
@@ -342,11 +361,39 @@ def test_sweep_without_success_is_8(run: Run, sweep: FakeSweep, steps: list[Resu
         "--svg absent/a.svg",
         "-n 5",
         "--read-ratio 2",
+        "-n 3,x",
+        "-n 3,10",
+        "--engine both -n 1,3,5,7",
+        "--balance random",
+        "tasks --balance random,",
+        "tasks -w 0,1",
+        "-c mine -n 3,5",
     ],
 )
 def test_wrong_options_are_2_before_anything_runs_of_sweep(run: Run, sweep: FakeSweep, arguments: str) -> None:
     assert run("bench", "sweep", *arguments.split()).exit_code == 2
     assert sweep.calls == []
+
+
+def test_clusters_take_turns_and_share_one_plot(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(settings: Settings) -> Any:
+        return nullcontext(SimpleNamespace(connect=lambda: nullcontext(settings)))
+
+    def steps(settings: Settings, *_: Any) -> Iterator[Result]:
+        for each in CURVE[: settings.nodes]:
+            turns.append(settings.nodes)
+            yield replace(each, settings=each.settings | {"nodes": settings.nodes})
+
+    turns: list[int] = []
+    monkeypatch.setattr("zcluster.bench.engines.start_private", start)
+    monkeypatch.setattr("zcluster.bench.sweep.run_sweep", steps)
+    done = run("bench", "sweep", "-n", "3", "-n", "5", "--svg", "a.svg", "-o", "a.json")
+    assert (done.exit_code, turns) == (0, [3, 5, 5, 3, 3, 5, 5, 5])
+    assert done.stdout.startswith("raft n=3/5 · ")
+    assert "3 nodes: at most" in Path("a.svg").read_text() and "5 nodes: at most" in Path("a.svg").read_text()
+    curves = json.loads(Path("a.json").read_text())["curves"]
+    assert {label: curve["knee"] for label, curve in curves.items()} == {"3 nodes": None, "5 nodes": {"callers": 4}}
+    assert len(json.loads(run("bench", "compare", "a.json", "a.json", "--json").stdout)["runs"]) == 8
 
 
 def test_compare_judges_with_tolerance(run: Run, sweep: FakeSweep) -> None:
@@ -394,6 +441,8 @@ def test_policies_are_compared(run: Run, monkeypatch: pytest.MonkeyPatch) -> Non
     report = json.loads(done.stdout)
     assert (done.exit_code, list(report["policies"])) == (0, ["mine:good", *BALANCERS])
     assert report["throughput_per_s"] == report["policies"]["mine:good"]["throughput_per_s"] == 500
+    for two in (["random", "--balance", "round_robin"], ["random,round_robin"]):
+        assert list(json.loads(run(*command, *two, "--json").stdout)["policies"]) == ["random", "round_robin"]
     failed = run(*command, "mine:bad")
     assert failed.exit_code == 8 and "mine:bad (failed)" in failed.stdout
     assert "partly those of least_loaded: ValueError" in failed.stderr and "\x1b" not in failed.stderr

@@ -1,0 +1,292 @@
+"""Draw throughput-latency curves: as one SVG file that needs nothing else, or in characters for a terminal.
+
+    latency, ms │                 both axes are logarithmic: the steps double, so they lie evenly apart,
+                │        ╭ p99    and the knee is where the lines turn upwards
+                │ ──────╯╭ p50
+                └───────────── operations/s
+
+Each curve has a colour and a marker of its own. Steps that completed nothing are not drawn.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from html import escape
+from typing import Final, NamedTuple
+
+from zcluster.bench.loops import Result
+from zcluster.bench.report import ms_text
+from zcluster.bench.sweep import Curve, find_knee, successful
+
+WIDTH: Final = 760
+LEFT: Final = 64
+RIGHT: Final = 730
+AREA_HEIGHT: Final = 330
+LINE_HEIGHT: Final = 19
+LEGEND_TOP: Final = 68
+ROOM_BELOW: Final = 0.8
+"""So that the lowest points' callers do not lie on the axis."""
+TICKS_MAX: Final = 12
+COLUMNS: Final = 64
+LINES: Final = 12
+LETTERS: Final = "abcdef"
+
+LIGHT_COLOURS: Final = ("#0969da", "#bc4c00", "#1a7f37", "#8250df", "#bf3989", "#57606a")
+DARK_COLOURS: Final = ("#58a6ff", "#f0883e", "#3fb950", "#bc8cff", "#f778ba", "#c9d1d9")
+MARKERS: Final = (
+    "m-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0",  # circle
+    "m-3.5-3.5h7v7h-7z",  # square
+    "m0-5l4.5 8h-9z",  # triangle
+    "m0-5l5 5-5 5-5-5z",  # diamond
+    "m0 5l4.5-8h-9z",  # inverted triangle
+    "m-5-2h10v4h-10z",  # bar
+)
+"""Paths around a point. They tell the curves apart in print, and for readers who cannot see the colours."""
+
+
+def _colour_rules(colours: Sequence[str]) -> str:
+    return " ".join(f".curve{number} {{ color: {colour} }}" for number, colour in enumerate(colours))
+
+
+STYLE: Final = f"""
+  text {{ font: 12px system-ui, sans-serif; fill: #57606a }}
+  .title {{ font-size: 15px; font-weight: 600; fill: #1f2328 }} .paper {{ fill: #ffffff }}
+  .grid {{ stroke: #e3e7eb }} .axis {{ stroke: #8c959f }}
+  polyline {{ fill: none; stroke: currentColor; stroke-width: 2; stroke-linejoin: round }}
+  polyline.p99 {{ stroke-width: 1.2; stroke-dasharray: 5 4 }}
+  path {{ fill: currentColor; stroke: currentColor }} path.p99 {{ fill: transparent }}
+  .knee {{ fill: none; stroke: currentColor; stroke-width: 1.5 }}
+  text.name {{ fill: currentColor; font-weight: 600 }} text.callers {{ fill: currentColor; font-size: 11px }}
+  {_colour_rules(LIGHT_COLOURS)}
+  @media (prefers-color-scheme: dark) {{
+    text {{ fill: #9198a1 }} .title {{ fill: #f0f6fc }} .paper {{ fill: #0d1117 }}
+    .grid {{ stroke: #21262d }} .axis {{ stroke: #656c76 }}
+    {_colour_rules(DARK_COLOURS)}
+  }}
+"""
+
+
+class Scale(NamedTuple):
+    """From values between `low` and `high` (both above 0) to places between `begin` and `end`, by their logarithm."""
+
+    low: float
+    high: float
+    begin: float
+    end: float
+
+    def __call__(self, value: float) -> float:
+        share = math.log(value / self.low) / math.log(self.high / self.low)
+        return self.begin + share * (self.end - self.begin)
+
+
+class Ticks(NamedTuple):
+    """The marked values of both axes, in ascending order."""
+
+    per_second: list[float]
+    milliseconds: list[float]
+
+
+def ticks(low: float, high: float) -> list[float]:
+    """1, 2, 5, 10, … from the last one not above `low` to the first one not below `high`; at least two.
+
+    >>> ticks(3, 40), ticks(0.5, 0.5)
+    ([2.0, 5.0, 10.0, 20.0, 50.0], [0.5, 1.0])
+    """
+    decades = range(math.floor(math.log10(low)) - 1, math.ceil(math.log10(high)) + 2)
+    every = [float(f"{digit}e{decade}") for decade in decades for digit in (1, 2, 5)]
+    first = max(index for index, value in enumerate(every) if value <= low)
+    last = min(index for index, value in enumerate(every) if value >= high)
+    return every[first : max(last, first + 1) + 1]
+
+
+def _ticks_of(curves: Sequence[Curve]) -> Ticks:
+    steps = [step for curve in curves for step in successful(curve.steps)]
+    rates = [step.throughput_per_s for step in steps]
+    lowest_ms = min(_milliseconds(step, "p50") for step in steps)
+    highest_ms = max(_milliseconds(step, "p99") for step in steps)
+    return Ticks(ticks(min(rates), max(rates)), ticks(lowest_ms * ROOM_BELOW, highest_ms))
+
+
+def _milliseconds(step: Result, percentile: str) -> float:
+    return float(getattr(step.latency, percentile)) / 1000
+
+
+# -- SVG --------------------------------------------------------------------------------------------------------------
+def to_svg(curves: Sequence[Curve], title: str, conditions: str) -> str:
+    """Draw up to six curves in one plot. At least one step must have completed a request.
+
+    Args:
+        title, conditions: the two lines on top; any text.
+    """
+    top = LEGEND_TOP + LINE_HEIGHT * len(curves)
+    bottom = top + AREA_HEIGHT
+    height = bottom + 68
+    marked = _ticks_of(curves)
+    x = Scale(marked.per_second[0], marked.per_second[-1], LEFT, RIGHT)
+    y = Scale(marked.milliseconds[0], marked.milliseconds[-1], bottom, top)
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}">',
+        f"<style>{STYLE}</style>",
+        f'<rect class="paper" width="{WIDTH}" height="{height}"/>',
+        _text(16, 26, title, "title"),
+        _text(16, 45, conditions),
+        *_axes(marked, x, y),
+    ]
+    taken: list[Place] = []
+    for number, curve in enumerate(curves):
+        parts.append(f'<g class="curve{number}">')
+        parts += _legend(curve, number)
+        parts += _lines(curve, number, x, y)
+        parts += _caller_labels(curve, x, y, taken)
+        parts.append("</g>")
+    key = "solid: p50 · dashed: p99 · ring: the knee · numbers: callers"
+    parts.append(_text((LEFT + RIGHT) / 2, height - 10, key, anchor="middle"))
+    return "\n".join([*parts, "</svg>"]) + "\n"
+
+
+class Place(NamedTuple):
+    x: float
+    y: float
+
+
+def _place(step: Result, percentile: str, x: Scale, y: Scale) -> Place:
+    return Place(x(step.throughput_per_s), y(_milliseconds(step, percentile)))
+
+
+def _axes(marked: Ticks, x: Scale, y: Scale) -> list[str]:
+    bottom = y.begin
+    parts = []
+    for value in marked.milliseconds:
+        parts.append(_line(LEFT, y(value), RIGHT, y(value), "grid"))
+        parts.append(_text(LEFT - 8, y(value) + 4, f"{value:g}", anchor="end"))
+    label_every = math.ceil(len(marked.per_second) / TICKS_MAX)
+    for index, value in enumerate(marked.per_second):
+        parts.append(_line(x(value), bottom, x(value), bottom + 5, "axis"))
+        if index % label_every == 0:
+            parts.append(_text(x(value), bottom + 19, f"{value:,.10g}", anchor="middle"))
+    middle = (y.begin + y.end) / 2
+    return [
+        *parts,
+        _line(LEFT, bottom, RIGHT, bottom, "axis"),
+        _text((LEFT + RIGHT) / 2, bottom + 38, "throughput, operations/s", anchor="middle"),
+        f'<text transform="translate(18 {middle}) rotate(-90)" text-anchor="middle">latency, ms</text>',
+    ]
+
+
+def _legend(curve: Curve, number: int) -> list[str]:
+    baseline = LEGEND_TOP + LINE_HEIGHT * number
+    middle = baseline - 4
+    return [
+        f'<polyline points="16,{middle} 48,{middle}"/>',
+        f'<path d="M32 {middle}{MARKERS[number]}"/>',
+        _text(56, baseline, _legend_text(curve), "name"),
+    ]
+
+
+def _legend_text(curve: Curve) -> str:
+    """Name a curve, with all that its lines alone would hide."""
+    steps = successful(curve.steps)
+    facts = []
+    if not steps:
+        facts.append("no result")
+    else:
+        facts.append(f"at most {max(step.throughput_per_s for step in steps):,.0f}/s")
+        if find_knee(curve.steps) is None:
+            facts.append("no knee, still rising")
+    errors = sum(step.errors for step in curve.steps)
+    if errors:
+        facts.append(f"failed requests: {errors:,}")
+    if curve.policy_error:
+        facts.append("the policy failed")
+    return ": ".join(filter(None, [curve.label, "; ".join(facts)]))
+
+
+def _lines(curve: Curve, number: int, x: Scale, y: Scale) -> list[str]:
+    steps = successful(curve.steps)
+    parts = []
+    for percentile in ("p99", "p50"):
+        places = [_place(step, percentile, x, y) for step in steps]
+        points = " ".join(f"{place.x:.1f},{place.y:.1f}" for place in places)
+        parts.append(f'<polyline class="{percentile}" points="{points}"/>')
+        for step, place in zip(steps, places, strict=True):
+            latency = ms_text(getattr(step.latency, percentile))
+            tooltip = f"{step.callers:,} callers: {step.throughput_per_s:,.0f}/s, {percentile} {latency} ms"
+            shape = f"M{place.x:.1f} {place.y:.1f}{MARKERS[number]}"
+            parts.append(f'<path class="{percentile}" d="{shape}"><title>{tooltip}</title></path>')
+    knee = find_knee(curve.steps)
+    if knee is not None:
+        place = _place(knee, "p50", x, y)
+        parts.append(f'<circle class="knee" cx="{place.x:.1f}" cy="{place.y:.1f}" r="9"/>')
+    return parts
+
+
+def _caller_labels(curve: Curve, x: Scale, y: Scale, taken: list[Place]) -> list[str]:
+    """Write each step's callers beside its p50, unless that would cover a label in `taken`, to which they are added."""
+    parts = []
+    for step in successful(curve.steps):
+        point = _place(step, "p50", x, y)
+        place = Place(min(point.x + 8, WIDTH - 34), point.y + 16)
+        if all(abs(place.x - other.x) > 28 or abs(place.y - other.y) > 11 for other in taken):
+            taken.append(place)
+            parts.append(_text(place.x, place.y, f"{step.callers:,}", "callers"))
+    return parts
+
+
+def _text(x: float, y: float, text: str, name: str = "", anchor: str = "start") -> str:
+    return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" class="{name}">{escape(text)}</text>'
+
+
+def _line(x1: float, y1: float, x2: float, y2: float, name: str) -> str:
+    return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" class="{name}"/>'
+
+
+# -- characters -------------------------------------------------------------------------------------------------------
+def to_text(curves: Sequence[Curve]) -> list[str]:
+    """Draw the same plot in characters. One curve shows p50, p99 and its knee; several show p50, each as a letter."""
+    marked = _ticks_of(curves)
+    x = Scale(marked.per_second[0], marked.per_second[-1], 0, COLUMNS - 1)
+    y = Scale(marked.milliseconds[0], marked.milliseconds[-1], LINES - 1, 0)
+    area = [[" "] * COLUMNS for _ in range(LINES)]
+    key = _mark_curves(area, curves, x, y)
+    names = {round(y(value)): f"{value:g}" for value in marked.milliseconds}
+    low = f"{marked.per_second[0]:,.10g}"
+    high = f"{marked.per_second[-1]:,.10g}"
+    return [
+        key,
+        *(f"{names.get(row, ''):>7} │{''.join(marks).rstrip()}" for row, marks in enumerate(area)),
+        " " * 8 + "└" + "─" * COLUMNS,
+        " " * 9 + low + "operations/s".center(COLUMNS - len(low) - len(high)) + high,
+    ]
+
+
+def _mark_one(area: list[list[str]], curve: Curve, x: Scale, y: Scale) -> str:
+    """Mark one curve in the area, and return the line that explains the marks."""
+    key = "     ms   ○ p99   ● p50"
+    knee = find_knee(curve.steps)
+    if knee is not None:
+        key += "   ┊ knee"
+        for line in area:
+            line[round(x(knee.throughput_per_s))] = "┊"
+    for percentile, mark in (("p99", "○"), ("p50", "●")):
+        for step in successful(curve.steps):
+            place = _place(step, percentile, x, y)
+            area[round(place.y)][round(place.x)] = mark
+    return key
+
+
+def _mark_curves(area: list[list[str]], curves: Sequence[Curve], x: Scale, y: Scale) -> str:
+    """Mark each curve's p50 in the area, and return the line that explains the marks."""
+    if len(curves) == 1:
+        return _mark_one(area, curves[0], x, y)
+    names = []
+    for letter, curve in zip(LETTERS, curves, strict=False):
+        names.append(f"{letter}: {curve.label}")
+        for step in successful(curve.steps):
+            place = _place(step, "p50", x, y)
+            line = area[round(place.y)]
+            if line[round(place.x)] in (" ", letter):
+                line[round(place.x)] = letter
+            else:
+                line[round(place.x)] = "*"
+    return " p50 ms   " + "   ".join([*names, "*: several"])

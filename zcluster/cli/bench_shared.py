@@ -1,0 +1,81 @@
+"""What the `bench` commands share: options of temporary clusters, and the reasons for an incomplete result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster.cli.app import App
+
+if TYPE_CHECKING:
+    from zcluster.bench import Result
+
+    _ListType = click.ParamType[list[Any]]
+else:
+    _ListType = click.ParamType  # not generic before click 8.4
+
+BOTH: Final = "both"
+POLICY_WORKERS: Final = 4
+OF_PRIVATE_CLUSTERS: Final = {
+    "nodes": "-n",
+    "durability": "--durability",
+    "transport": "--transport",
+    "rounds": "--rounds",
+    "failover": "--failover",
+}
+
+
+class Values(_ListType):
+    """Values of one type, separated by commas. Use it with `multiple=True` and the callback `distinct_values`."""
+
+    name = "values"
+
+    def __init__(self, item_type: click.ParamType[Any]) -> None:
+        self._item_type = item_type
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> list[Any]:
+        return [self._item_type.convert(part.strip(), param, ctx) for part in value.split(",")]
+
+
+def distinct_values(ctx: click.Context, parameter: click.Parameter, given: Iterable[list[Any]]) -> tuple[Any, ...]:
+    """Return the values of all uses of an option, each once, in the order given."""
+    return tuple(dict.fromkeys(value for values in given for value in values))
+
+
+def check_belongs_together(app: App, is_temporary: bool, given: Mapping[str, Any]) -> None:
+    """Raises: click.UsageError, for -c with temporary clusters, or for their options with the running cluster."""
+    if not is_temporary:
+        for name, option in OF_PRIVATE_CLUSTERS.items():
+            if given.get(name) not in (None, ()):
+                raise click.UsageError(
+                    f"{option} applies only to temporary clusters: add --engine raft or paxos. Without --engine, the "
+                    f"running cluster {app.name!r} is measured with its own settings"
+                )
+    elif app.cluster_given is not None and given["engine"]:
+        raise click.UsageError(
+            f"--engine and -c contradict each other: --engine measures temporary clusters, not cluster {app.name!r}. "
+            "Use only one of them"
+        )
+    elif app.cluster_given is not None:
+        raise click.UsageError(f"these options measure temporary clusters, not cluster {app.name!r}; leave out -c")
+
+
+def reason(cut_short: BaseException) -> dict[str, str]:
+    """Why a measurement ended early, as part of its result."""
+    if isinstance(cut_short, KeyboardInterrupt):
+        return {"type": "Interrupted", "message": "interrupted"}
+    return {"type": type(cut_short).__name__, "message": str(cut_short)}
+
+
+def no_result(message: str) -> dict[str, str]:
+    """Return the `error` of a result in which a run has completed nothing."""
+    return {"type": "NoResult", "message": message}
+
+
+def why_nothing(result: Result) -> str:
+    """Explain a run that has completed nothing."""
+    if result.errors:
+        return f"no request succeeded: {', '.join(result.errors_by_type)}"
+    return "no request began in the measured time; raise --duration"
