@@ -67,6 +67,13 @@ def workflow() -> list[object]:
     return [first_attempt, run.receive("approval"), run.enqueue("child", double, 21).result()]
 
 
+@zcluster.job(retries=1)
+def retrying_workflow() -> list[object]:
+    run = zcluster.current_job()
+    values = [run.receive("item") for _ in range(3)]
+    return [*values, run.options(unique=run.id).enqueue("child", succeed_on_attempt, 3).result()]
+
+
 @zcluster.job(rate="20/s", concurrency=1)
 def paced() -> float:
     return time.time()
@@ -139,6 +146,11 @@ def workflows(client: zcluster.Client) -> None:
         job = client.jobs.enqueue(workflow)
         job.send("approval", "yes")
         assert job.result(PATIENCE_S) == [1, "yes", 42]
+        job = client.jobs.enqueue(retrying_workflow)
+        assert job.send("item", "a") and job.send("item", "b")
+        until(lambda: len(job.info().steps) == 2 and job.info().state == "waiting", PATIENCE_S)
+        assert job.send("item", "c")
+        assert job.result(PATIENCE_S) == ["a", "b", "c", 3]
 
 
 @promise("a job whose process is killed", JOBS)

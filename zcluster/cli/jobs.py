@@ -13,7 +13,7 @@ import json
 import shlex
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -302,12 +302,37 @@ def _show_outcome(app: App, info: JobInfo) -> int:
 @pass_app
 @click.pass_context
 def retry(ctx: click.Context, app: App, ids: tuple[str, ...], every: bool, queue: str | None) -> None:
-    """Run failed or cancelled jobs again. Their stored steps are not repeated. Exits 6 if a job is in another state."""
+    """Run failed or cancelled jobs again. Exits 6 if a job is in another state.
+
+    A workflow does not repeat its stored steps, and retries the children that have made it fail.
+    """
     if every == bool(ids):
         raise click.UsageError("give the ids of jobs, or --all")
     with app.connect() as client:
-        chosen = client.jobs.list("failed", queue=queue) if every else [client.jobs.get(i, queue=queue) for i in ids]
+        if every:
+            infos = client.jobs.describe("failed", queue=queue)
+        else:
+            infos = [client.jobs.get(job_id, queue=queue).info() for job_id in ids]
+        chosen = (client.jobs.get(info.id, queue=info.queue) for info in _children_first(infos))
         ctx.exit(_change_each(app, chosen, lambda job: job.retry(), "retried"))
+
+
+def _children_first(infos: Sequence[JobInfo]) -> list[JobInfo]:
+    """Put children before their parents, so that a workflow does not wake to their old failures.
+
+    The jobs of one generation keep their order, which matters to those with the same key.
+    """
+    parents = {info.id: info.parent for info in infos}
+
+    def count_ancestors(info: JobInfo) -> int:
+        ancestors = set()
+        parent = info.parent
+        while parent is not None and parent in parents and parent not in ancestors:  # ids can be used again
+            ancestors.add(parent)
+            parent = parents[parent]
+        return len(ancestors)
+
+    return sorted(infos, key=count_ancestors, reverse=True)
 
 
 @jobs.command("cancel", context_settings=LITERAL)
@@ -338,7 +363,7 @@ def cancel(
         ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running), "cancelled"))
 
 
-def _change_each(app: App, chosen: Sequence[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:
+def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:
     """Retry or cancel jobs, and report each. `done` is the word for success. Return the exit code."""
     changed, unchanged = [], {}
     for job in chosen:
@@ -350,7 +375,7 @@ def _change_each(app: App, chosen: Sequence[Job[Any]], change: Callable[[Job[Any
         if not app.json:
             hint = "; to interrupt it, add --running" if (done, state) == ("cancelled", "running") else ""
             app.error(escape(f"job {job.id} was not {done}: its state is {state}{hint}"))
-    if not chosen:
+    if not changed and not unchanged:
         app.say("no failed jobs")
     app.emit({done: changed, "unchanged": unchanged})
     return NOT_SWAPPED if unchanged else 0

@@ -16,11 +16,16 @@ from django.tasks.signals import task_enqueued
 from django.utils.module_loading import import_string
 
 from zcluster.api import DIRECTORY_VARIABLE, NAME_VARIABLE, Client, connect
-from zcluster.django.results import PATH, as_json, job_name, metadata_of, new_result, result_of, time_of, update
+from zcluster.django.results import as_json, job_name, metadata_of, new_result, result_of, time_of, update
 from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
+from zcluster.jobs.children import ChildCall
 from zcluster.jobs.client import Jobs
+from zcluster.jobs.django_tasks import PATH
 from zcluster.jobs.info import JobInfo
 from zcluster.jobs.options import checked_queue
+from zcluster.jobs.records import encode
+from zcluster.jobs.request import Options
+from zcluster.jobs.values import decode_plain
 
 OPTIONS: Final = ("CLUSTER",)
 
@@ -60,6 +65,30 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         update(result, enqueued_at=time_of(metadata["enqueued_at"]))
         task_enqueued.send(type(self), task_result=result)
         return result
+
+    def child_call(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options) -> ChildCall:
+        """Return a task as the child of a workflow, for `Run.enqueue`.
+
+        Args:
+            chosen: the child's options, which replace the task's own.
+        Raises:
+            InvalidTask: Django does not allow the queue or the priority.
+        """
+        task = task.using(queue_name=chosen.queue or None, priority=chosen.priority)
+        chosen = chosen.updated({"queue": task.queue_name, "priority": int(task.priority)})
+        if task.run_after is not None and not chosen.delay and not chosen.at:
+            chosen = chosen.updated({"at": task.run_after.timestamp()})
+        metadata = metadata_of(task)
+        if chosen.metadata:
+            metadata = decode_plain(chosen.metadata) | metadata
+        json_args = as_json(args)
+        json_kwargs = as_json(kwargs)
+
+        def announce(job_id: str) -> None:
+            result = new_result(task, job_id, json_args, json_kwargs, enqueued_at=time_of(metadata["enqueued_at"]))
+            task_enqueued.send_robust(type(self), task_result=result)
+
+        return ChildCall(job_name(task), json_args, json_kwargs, chosen._replace(metadata=encode(metadata)), announce)
 
     def get_result(self, result_id: str) -> TaskResult:
         """Raises: TaskResultDoesNotExist; ImportError, if the task's function has been removed or renamed."""

@@ -20,10 +20,9 @@ from django.utils.json import normalize_json
 
 from zcluster.errors import JobCancelled
 from zcluster.jobs.definition import module_name, spec_of
+from zcluster.jobs.django_tasks import PATH
 from zcluster.jobs.info import JobInfo
 
-PATH: Final = "django_task"
-"""The key of a task's import path in the metadata."""
 _STATUSES: Final = {
     "waiting": TaskResultStatus.READY,
     "running": TaskResultStatus.RUNNING,
@@ -39,6 +38,7 @@ def job_name(task: Task) -> str:
 
 
 def metadata_of(task: Task) -> dict[str, Any]:
+    """Return the metadata of a task's job. `jobs.django_tasks` lists its keys, which a child does not inherit."""
     return {
         PATH: task.module_path,
         "enqueued_at": time.time(),

@@ -17,6 +17,7 @@ Read in this order:
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
+    children      storing a workflow's children, and `child_retries`; `messages` has the values of `send`
     journal       a run's reads and fenced writes; `uncommitted` holds back steps until their SQL transaction commits
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging
                   and cancelling many jobs) and `controls` (pauses and stored schedules)
@@ -24,8 +25,9 @@ Read in this order:
 In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `event_loop` and `stacks`
 (where a job hung).
 
-The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing` and `difference`
-(arguments and results), `exceptions` and `replay` (their stored forms), `direct` (a call without a job), `options`
+The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing`, `difference` and
+`restoring` (arguments and results), `django_tasks`,
+`exceptions` and `replay` (their stored forms), `direct` (a call without a job), `options`
 and `request` (a new job), `presence` (proof of death), `rate`, `room` (a full store), `logs`,
 and `info` and `overview` (reports).
 """

@@ -22,7 +22,7 @@ from zcluster.errors import (
     UnknownJob,
     WrongType,
 )
-from zcluster.jobs import definition, options, records, room, transitions
+from zcluster.jobs import definition, messages, options, records, room, transitions
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, attempt_info, failure, job_info
 from zcluster.jobs.journal import LOGGER
@@ -155,8 +155,9 @@ def info(job: Handle, reveal: bool = False) -> Steps[JobInfo]:
 def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps[JobInfo]:
     (brief,) = yield from describe([stored], directory)
     record, data = stored.record, QueueKeys(stored.queue).data(stored.id, stored.record)
-    values = (yield from listing(data.prefix)) if record.has_data or record.state == "running" else {}
-    arguments = values.get(data.arguments, record.arguments) if reveal or not brief.arguments_hidden else b""
+    values = yield from listing(data.prefix)
+    is_hidden = brief.arguments_hidden and not reveal
+    arguments = b"" if is_hidden else values.get(data.arguments, record.arguments)
     args, kwargs = shown_arguments(arguments) if arguments else ([], {})
     steps = {key: records.STEP.read(key, value).at for key, value in values.items() if key.startswith(data.steps)}
     attempts = [records.ATTEMPT.read(key, value) for key, value in values.items() if key.startswith(data.attempts)]
@@ -167,7 +168,11 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
         result=shown(values[data.result]) if data.result in values else brief.result,
         traceback=values.get(data.traceback, b"").decode(errors="replace") if brief.error_type else "",
         progress=shown(values[data.progress]) if data.progress in values else None,
-        steps=[key[len(data.steps) :] for key in sorted(steps, key=steps.__getitem__)],
+        steps=[messages.shown_step(key[len(data.steps) :]) for key in sorted(steps, key=steps.__getitem__)],
+        unreceived={
+            name: ["<hidden>" if is_hidden else shown(value) for value in queue]
+            for name, queue in messages.unreceived(data, values).items()
+        },
         attempts=[attempt_info(attempt) for attempt in sorted(attempts, key=lambda attempt: attempt.attempt)],
     )
 
@@ -282,7 +287,7 @@ def retry(job: Handle) -> Steps[bool]:
 
 
 def send(job: Handle, name: str, value: object, value_bytes_max: int) -> Steps[bool]:
-    """Leave a value for `Run.receive`. The job's record stays as it is, because it is the fence of a run."""
+    """Leave a value for `Run.receive`. Return False if it comes too late."""
     options.checked_name("the name of a signal", name)
     message = PLAIN.encode(value, f"the value of the signal {name!r}")
     check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
@@ -290,13 +295,4 @@ def send(job: Handle, name: str, value: object, value_bytes_max: int) -> Steps[b
     if stored.record.state in ("done", "cancelled"):
         return False
     keys = QueueKeys(job.queue)
-    data = keys.data(job.id, stored.record)
-
-    def commit(kv: Any, timeout: float) -> Any:
-        transaction = kv.transaction()
-        transaction.compare(data.steps + name, None)
-        transaction.put(data.messages + name, message)
-        transaction.put(keys.signal(data.ref, records.sent_signal(name)), b"")
-        return transaction.commit(timeout)
-
-    return bool((yield commit))
+    return (yield from messages.send(keys, keys.data(job.id, stored.record), name, message))

@@ -145,14 +145,23 @@ class Job(BaseJob["Client"], Generic[T]):
         return run(self._client.kv, calls.cancel(self._handle, running))
 
     def retry(self) -> bool:
-        """Enqueue a failed or cancelled job again, with its stored steps. Return False for a job in another state."""
+        """Enqueue a failed or cancelled job again, with its stored steps. Return False for a job in another state.
+
+        A workflow then retries the children that have made it fail.
+        """
         return run(self._client.kv, calls.retry(self._handle))
 
     def send(self, name: str, value: object = True) -> bool:
-        """Give a plain value to the job's `Run.receive(name)`. It replaces an earlier one that was not received yet.
+        """Give a plain value to the job's `Run.receive(name)`. The values of one name are received in order.
 
-        Returns: False if it comes too late: the job is done or cancelled, or is past that step.
-        Raises: WrongType, TooLarge.
+        A value that the job does not receive stays in its `info().unreceived`.
+
+        Returns:
+            False if the value comes too late: the job is done or cancelled, or its only `receive` of this name has
+            timed out.
+        Raises:
+            WrongType, TooLarge: the value cannot be stored.
+            Unknown: the value may have been stored, so the job may receive it twice if you send it again.
         """
         kv = self._client.kv
         return run(kv, calls.send(self._handle, name, value, kv.backend.settings.value_bytes_max))

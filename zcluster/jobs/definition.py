@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, InvalidInput, WrongType
-from zcluster.jobs import options
+from zcluster.jobs import django_tasks, options
 from zcluster.jobs.options import Duration
 from zcluster.jobs.schedule import Schedule, cron_schedule
 
@@ -319,6 +319,10 @@ def required_spec(function: object) -> JobSpec:
     spec = spec_of(function)
     if spec is not None:
         return spec
+    if django_tasks.is_task(function):
+        raise WrongType(
+            "this is a Django task, not a job function; call its enqueue(), or give its name as module:task"
+        )
     if inspect.ismethod(function):
         raise WrongType(f"{function.__qualname__} is a method, and its object cannot be stored; use a function")
     name = getattr(function, "__qualname__", None) or repr(function)

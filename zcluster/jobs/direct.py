@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zcluster.errors import Conflict, NotSupported
-from zcluster.jobs import options
+from zcluster.jobs import children, django_tasks, options
 from zcluster.jobs.definition import JobSpec, defined, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.records import FORMAT, JobRecord, Wait
+from zcluster.jobs.request import Options
 from zcluster.jobs.run import Child, Run, current
-from zcluster.jobs.values import PLAIN, signature_of
+from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
 
 if TYPE_CHECKING:
     from zcluster.jobs.journal import Journal
@@ -62,9 +62,13 @@ def _direct_run() -> Run | None:
 
 def _django_spec(frame: FrameType) -> JobSpec | None:
     """Recognize a call of a Django task, as by the immediate backend. A task is always an attribute of its module."""
-    tasks, task = sys.modules.get("django.tasks"), frame.f_globals.get(frame.f_code.co_name)
-    if tasks is None or task is None or not issubclass(type(task), tasks.Task):
+    task = frame.f_globals.get(frame.f_code.co_name)
+    if not django_tasks.is_task(task):
         return None
+    return _task_spec(task)
+
+
+def _task_spec(task: Any) -> JobSpec:
     return JobSpec(f"{task.func.__module__}:{task.name}", task.queue_name)
 
 
@@ -75,13 +79,28 @@ def _needs_cluster(what: str) -> NoReturn:
     )
 
 
+def _inline_function(target: Any) -> tuple[Callable[..., Any], JobSpec]:
+    """Return the function and spec of a child that is given as a job function, a name or a Django task."""
+    if django_tasks.is_task(target):
+        if target.takes_context:
+            _needs_cluster("a child that takes a Django task's context")
+        return target.func, _task_spec(target)
+    if isinstance(target, str):
+        if target not in defined:
+            _needs_cluster(f"the child {target}, whose module is not imported,")
+        target = defined[target]
+    return target, required_spec(target)
+
+
 class DirectRun(Run):
     """Calls steps and children inline, and checks that their values could be stored. Every wait is over at once."""
 
-    def __init__(self, spec: JobSpec) -> None:
+    def __init__(self, spec: JobSpec, metadata: bytes = b"") -> None:
         self.id, self.queue, self.function, self.attempt = f"direct-{os.urandom(8).hex()}", spec.queue, spec.name, 1
         self._created = time.time()
+        self._metadata = metadata
         self._used = set()
+        self._received = {}
 
     @property
     def _journal(self) -> Journal:  # type: ignore[override]
@@ -93,7 +112,7 @@ class DirectRun(Run):
 
     @property
     def metadata(self) -> dict[str, Any]:
-        return {}
+        return dict(decode_plain(self._metadata)) if self._metadata else {}
 
     def progress(self, value: object) -> None:
         PLAIN.encode(value, "the progress")
@@ -114,16 +133,27 @@ class DirectRun(Run):
         return finish_later() if inspect.iscoroutinefunction(function) else finish(function(*args, **kwargs))
 
     def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
-        self._begin(name, "receive")
+        if options.checked_name("the name of a signal", name) not in self._received:
+            self._begin(name, "receive")
+            self._received[name] = 1
         if timeout is None:
             _needs_cluster(f"the signal {name!r}")
 
-    def enqueue(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Child[Any]:
-        child, signature = DirectRun(required_spec(function)), signature_of(function)
+    def _enqueue(
+        self, name: str, target: Any, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options
+    ) -> Child[Any]:
+        """Call a child at once. Of its options, only `queue`, `id` and `metadata` have an effect."""
+        if chosen.transaction is not None:
+            _needs_cluster("a child in a transaction")
+        function, spec = _inline_function(target)
+        signature = signature_of(function) if callable(target) else UNTYPED
+        metadata = children.inherit_metadata(chosen, self._metadata).metadata
+        child = DirectRun(spec._replace(queue=chosen.queue or spec.queue), metadata)
+        child.id = chosen.id or child.id
         arguments = signature.encode_arguments(args, kwargs)
         self._begin(name, "enqueue")
         try:
-            result = child._call(function, *signature.decode_arguments(arguments))
+            result = child._call(function, *children.result_signature(target).decode_arguments(arguments))
         except Exception as error:
             raised = describe(error, skipped_frames=0)
             record = JobRecord(FORMAT, child.function, 0, 0, arguments, 0, state="failed", attempt=1)
@@ -164,5 +194,5 @@ class DirectRun(Run):
     def _store(self, name: str, kind: str, value: bytes, *others: object) -> bool:
         return True
 
-    def _wait(self, wait: Wait, duration: int | None) -> None:
+    def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
         pass

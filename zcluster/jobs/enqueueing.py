@@ -109,14 +109,10 @@ class Enqueued(NamedTuple):
 
 def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enqueued]:
     """Store a job that has an `id` or a `unique` text, unless another job holds one of them."""
-    keys, ref, expected = QueueKeys(template.queue), records.reference(job.id, job.created), None
     while True:
-        writes = [job.write]
-        if chosen.unique:
-            expected, holder = yield from _unique_holder(keys, chosen.unique)
-            if holder and chosen.transaction is None:
-                return Enqueued(holder)
-            writes.append(Write(keys.uniques + chosen.unique, None if holder else expected, ref.encode()))
+        holder, writes = yield from named_writes(job, QueueKeys(template.queue), chosen.unique)
+        if holder and chosen.transaction is None:
+            return Enqueued(holder)
         if chosen.transaction is not None:
             for write in writes:
                 add_write(chosen.transaction, write)
@@ -125,7 +121,17 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
             return Enqueued(job.id)
         value = yield from read(job.write.key)
         if value is not None or not chosen.unique:  # else another job was quicker to take the text
-            return Enqueued(job.id, _warning(job, None if value is None else records.JOB.try_read(value)))
+            return Enqueued(job.id, taken_warning(job, None if value is None else records.JOB.try_read(value)))
+
+
+def named_writes(job: NewJob, keys: QueueKeys, unique: str) -> Steps[tuple[str, list[Write]]]:
+    """Return the id of the job that holds a `unique` text, if any, and the writes that store `job` unless one does."""
+    if not unique:
+        return "", [job.write]
+    stored, holder = yield from _unique_holder(keys, unique)
+    expected = None if holder else stored
+    ref = records.reference(job.id, job.created)
+    return holder, [job.write, Write(keys.uniques + unique, expected, ref.encode())]
 
 
 def _unique_holder(keys: QueueKeys, text: str) -> Steps[tuple[bytes | None, str]]:
@@ -141,7 +147,8 @@ def _unique_holder(keys: QueueKeys, text: str) -> Steps[tuple[bytes | None, str]
     return stored, job_id if is_held else ""
 
 
-def _warning(job: NewJob, holder: JobRecord | None) -> str:
+def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
+    """Return the text of an IdTaken warning if a cancelled or failed job has the id of a new one."""
     if holder is None or holder.created == job.created or holder.state not in ("cancelled", "failed"):
         return ""
     return (

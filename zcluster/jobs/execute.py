@@ -24,7 +24,7 @@ from zcluster import platform
 from zcluster.base.types import SECOND
 from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
-from zcluster.jobs import event_loop, hooks, logs, rate, records, stacks
+from zcluster.jobs import child_retries, event_loop, hooks, logs, messages, rate, records, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.hooks import Hooks
@@ -297,7 +297,7 @@ class JobTask:
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:
-        args, kwargs = self._signature.decode_arguments(arguments)
+        args, kwargs = self._signature.decode_arguments(arguments, current.get()._journal.is_replay)
         return self._function(*args, **kwargs)
 
     def _call(self, arguments: bytes) -> Any:
@@ -309,6 +309,9 @@ class JobTask:
             exit_fork(error)
         if interrupt.requested:  # the run has no outcome: the job runner knows why it was stopped
             raise interrupt.Interrupted
+        if journal.failed_children and journal.ending is None:
+            with suppress(Replaced, Suspend):
+                child_retries.store_verdict(journal, error)
         if journal.ending is not None:
             return _ended(journal.ending)
         skipped = stacks.count_callers(error)
@@ -320,6 +323,8 @@ class JobTask:
             exit_fork()
         if journal.ending is not None:
             return _ended(journal.ending)
+        if journal.has_received:
+            messages.warn_of_unreceived(journal)
         if result is None:
             return Returned(NONE, journal.has_data)
         try:

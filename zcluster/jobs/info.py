@@ -35,6 +35,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
         error_type: the exception's class, as "builtins.ValueError".
         progress: the latest value of `Run.progress`.
         steps: the names of its stored steps, in order.
+        unreceived: name -> the values of `Job.send` that it has not received, in order.
         waiting_for: a sentence that says why it waits; empty in other states.
         parent: the id of the job that has enqueued it as a child.
         runner: the id of the job runner that runs it.
@@ -70,6 +71,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     unique: str | None = None
     attempts: list[AttemptInfo] = []
     arguments_hidden: bool = False
+    unreceived: dict[str, list[Any]] = {}
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):

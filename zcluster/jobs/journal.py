@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
+from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs import records, transitions
 from zcluster.jobs.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
@@ -67,9 +68,12 @@ class Journal:
         has_data: the job may have data keys.
         ending: the exception that ends this run. It counts even if the job's function swallows it.
         final_error: an exception that a retry would only repeat.
+        failed_children: name -> queue and id, for each child whose failure this run has raised.
+        has_received: this run has called `receive`.
     """
 
     has_data = False
+    has_received = False
     ending: Suspend | Replaced | None = None
     final_error: Exception | None = None
 
@@ -78,6 +82,7 @@ class Journal:
         self.id = job_id
         self.record: JobRecord = records.JOB.read(job_id, claim)
         self.connect = connect
+        self.failed_children: dict[str, tuple[str, str]] = {}
         self._claim = claim
 
     @cached_property
@@ -87,6 +92,18 @@ class Journal:
     # -- reading ------------------------------------------------------------------------------------------------------
     def get(self, key: str) -> bytes | None:
         return patiently(lambda: self.connect().kv.get(key))
+
+    def read(self, make_steps: Callable[[], Steps[T]]) -> T:
+        """Carry out steps that only read, and return their result."""
+        return patiently(lambda: run(self.connect().kv, make_steps()))
+
+    def is_replay(self) -> bool:
+        """Return whether an earlier run of this job has stored a step or has waited."""
+        record = self.record
+        if record.wait is not None:
+            return True
+        has_run = record.attempt > 1 or record.started != record.first_started
+        return has_run and bool(self.steps)
 
     @cached_property
     def steps(self) -> dict[str, StepRecord]:
@@ -140,10 +157,14 @@ class Journal:
 
     def transaction(self) -> Transaction:
         """Return a transaction that fails unless this run still has the job."""
-        self.has_data = True
         transaction = self.connect().kv.transaction()
-        transaction.compare(self.keys.jobs + self.id, self._claim)
+        self.fence(transaction)
         return transaction
+
+    def fence(self, transaction: Transaction) -> None:
+        """Make a transaction fail unless this run still has the job."""
+        self.has_data = True
+        transaction.compare(self.keys.jobs + self.id, self._claim)
 
     def commit(self, first: Write, *others: Write) -> bool:
         """Write a value that no other run writes, and the `others`. Return False if their comparison fails."""

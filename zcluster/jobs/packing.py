@@ -157,13 +157,13 @@ def _without_notes(value: Any, notes: Notes) -> Any:
 
 def _from_plain(notes: Notes, kind: Any, value: Any) -> object:
     if hasattr(kind, "model_validate"):  # not strictly, because the JSON form has strings for dates and the like
-        return _restored(kind.model_validate(value, strict=False), notes.get(id(value)))
+        return apply_notes(kind.model_validate(value, strict=False), notes.get(id(value)))
     if isinstance(kind, type) and issubclass(kind, PurePath):
         return kind(value)
     return value  # msgspec checks that it is an instance
 
 
-def _restored(value: Any, notes: object) -> Any:
+def apply_notes(value: Any, notes: object) -> Any:
     """Apply notes, as far as they fit: the model's class may have changed since they were made."""
     if isinstance(value, datetime) and isinstance(notes, str) and value.tzinfo is not None:
         return _in_zone(value, notes)
@@ -171,7 +171,7 @@ def _restored(value: Any, notes: object) -> Any:
         return value
     children = _children(value)
     for step in children.keys() & notes.keys() - {""}:
-        child = _restored(children[step], notes[step])
+        child = apply_notes(children[step], notes[step])
         if is_model(value) and step in vars(value):
             vars(value)[step] = child
         elif isinstance(value, list):

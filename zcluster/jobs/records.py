@@ -59,9 +59,11 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
         step: the name of the step that waits.
         signal: the signal that ends the wait; empty for a sleep.
         until: the end of a sleep or of a timeout.
-        call: tells apart several waits for one child.
+        call: tells apart several waits for one child, or for values of one name.
         pending: the job has not been resumed yet.
         expired: the job was resumed because `until` had come.
+        retried: when the child for which it waits was retried. A retry begins the timeout again.
+        deadline: the end of the timeout, if `until` is only the next look at a job that sends no signal.
     """
 
     step: str
@@ -70,6 +72,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     call: int = 0
     pending: bool = True
     expired: bool = False
+    retried: int = 0
+    deadline: int = 0
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -107,6 +111,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         duration: the nanoseconds that its latest finished run took; 0 if the function was not called.
         deferrals: attempts that raised `Retry`.
         parked: it is waiting, although its `runner` has a task for it in line for a worker; see `transitions.park`.
+        final: its latest failure is one that a retry cannot help, such as `Abort`.
     """
 
     format: int
@@ -145,6 +150,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     duration: int = 0
     deferrals: int = 0
     parked: bool = False
+    final: bool = False
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -416,9 +422,10 @@ class DataKeys:
         begun: exists from the start of a run with `rerun=False` until its outcome is stored.
         started: on Dask and Ray, the serial of the latest claim whose task has started, and a unique suffix.
         steps: a StepRecord each.
-        outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child.
+        outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child. See
+            also `child_retries`.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
-        messages: the values of `Job.send`.
+        messages, later_messages, repeated: the values of `Job.send`; see `messages`.
     """
 
     def __init__(self, queue: str, ref: str) -> None:
@@ -434,3 +441,5 @@ class DataKeys:
         self.outcomes = prefix + "outcome/"
         self.attempts = prefix + "attempt/"
         self.messages = prefix + "message/"
+        self.later_messages = prefix + "later-message/"
+        self.repeated = prefix + "repeated/"

@@ -4,19 +4,19 @@ A workflow is replayed, not frozen. A step that has to wait raises `Suspend`, wh
 begins from the top. For that run to take the same path, everything that the workflow has seen is stored:
 
     a result, a signal, a timeout      for the life of the job
-    the failure of a step or a child   until the attempt itself fails; a retry tries the step again
+    the failure of a step or a child   until the attempt itself fails; a retry tries the step or child again
 """
 
 from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -25,20 +25,22 @@ from zcluster.databases.watching import watch_writes
 from zcluster.errors import (
     Conflict,
     InvalidInput,
+    JobFailed,
     LimitReached,
     NoQuorum,
     Timeout,
     TooLarge,
     Unknown,
-    UnknownJob,
     WrongType,
 )
-from zcluster.jobs import options, records
+from zcluster.jobs import children, messages, records
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
-from zcluster.jobs.records import Parent, QueueKeys, Wait
-from zcluster.jobs.request import NO_OPTIONS, template_of
+from zcluster.jobs.options import Duration, checked_duration, checked_name, checked_time
+from zcluster.jobs.records import ENDED, JobRecord, QueueKeys, Wait
+from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options
 from zcluster.jobs.retries import Retry
+from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
     from zcluster.databases.writes import Block
+    from zcluster.jobs.django_tasks import DjangoTask
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,6 +62,8 @@ PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_PAUSE_S: Final = 10.0
 
 current: Final[ContextVar[Run]] = ContextVar("zcluster.jobs.current")
+_enclosing_step: Final[ContextVar[str]] = ContextVar("zcluster.jobs.step", default="")
+"""The name of the step whose function is being called."""
 
 
 class _Over:
@@ -68,12 +73,12 @@ class _Over:
         yield from ()
 
 
-def _remaining(what: str, value: options.Duration | datetime) -> int:
+def _remaining(what: str, value: Duration | datetime) -> int:
     """Return the nanoseconds of a wait. A time in the past is over: `date - now` has become negative on waking."""
     if isinstance(value, datetime):
-        return max(0, options.checked_time(what, value) - time.time_ns())
+        return max(0, checked_time(what, value) - time.time_ns())
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    return 0 if isinstance(seconds, int | float) and seconds < 0 else options.checked_duration(what, value)
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else checked_duration(what, value)
 
 
 class Run:
@@ -95,6 +100,7 @@ class Run:
         self._uncommitted = UncommittedSteps(journal)
         self._used: set[str] = set()
         self._calls: dict[str, int] = {}  # name -> the calls of that step, or of that child's `result`, so far
+        self._received: dict[str, int] = {}  # name -> the calls of `receive` so far
 
     @property
     def enqueued_at(self) -> float:
@@ -152,7 +158,9 @@ class Run:
             result = self._await_step(name, stored, signature, partial(function, *args, **kwargs))
         else:
             with self._attempting(name), watch_writes() as block:
-                result = function(*args, **kwargs) if stored is None else signature.decode_result(stored)
+                result = (
+                    function(*args, **kwargs) if stored is None else signature.decode_result(stored, in_workflow=True)
+                )
             if stored is None:
                 self._store_result(name, signature, result, block)
         typed: T = result
@@ -166,7 +174,7 @@ class Run:
         import asyncio
 
         with self._attempting(name), watch_writes() as block:
-            result = await call() if stored is None else signature.decode_result(stored)
+            result = await call() if stored is None else signature.decode_result(stored, in_workflow=True)
         if stored is None:
             await asyncio.to_thread(self._store_result, name, signature, result, block)
         return result
@@ -187,7 +195,7 @@ class Run:
             raise
         self._uncommitted.store(name, value, block)
 
-    def sleep(self, name: str, seconds: options.Duration | datetime) -> Awaitable[None]:
+    def sleep(self, name: str, seconds: Duration | datetime) -> Awaitable[None]:
         """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
 
         A time in the past is over at once. An `async def` may await the call.
@@ -198,20 +206,59 @@ class Run:
             self._store(name, "sleep", NONE)
         return _Over()
 
-    def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
-        """Return the value of `job.send(name, value)`, or None after `timeout`. Waits as `sleep` does.
+    def receive(self, name: str, timeout: Duration | datetime | None = None) -> Any:
+        """Return the next value of `job.send(name, value)`, or None after `timeout`. Waits as `sleep` does.
 
-        The value may have been sent at any earlier time.
+        The value may have been sent at any earlier time. Unlike other steps, this one may be repeated under its name,
+        and then returns the values in the order of sending.
+
+        Raises:
+            InvalidInput: a name is received more than once, and at least once inside the function of a step.
         """
         duration = None if timeout is None else _remaining("timeout", timeout)
-        value, key = self._begin(name, "receive"), self._journal.data.messages + name
-        while value is None:
-            sent = self._journal.get(key)
-            if sent is None:
-                self._wait(Wait(name, records.sent_signal(name)), duration)
-            if self._store(name, "receive", sent or NONE, Write(key, sent, None)):
-                value = sent or NONE
+        journal = self._journal
+        number = self._received.get(checked_name("the name of a signal", name), 0) + 1
+        if number == 1:
+            value = self._begin(name, "receive")
+        else:
+            journal.check_going()
+            stored = journal.steps.get(messages.step_name(name, number))
+            value = None if stored is None else stored.value
+        self._check_counted(name, number)
+        self._received[name] = number
+        journal.has_received = True
+        if value is None:
+            wait = Wait(name, records.sent_signal(name), call=number - 1)
+            value = messages.receive(journal, name, number, partial(self._wait, wait, duration))
         return decode_plain(value)
+
+    def _check_counted(self, name: str, number: int) -> None:
+        """Refuse a repeated `receive` that later runs would count differently, because they skip a step's function."""
+        journal = self._journal
+        step = _enclosing_step.get()
+        outcome = f"received in a step {name}"
+        earlier = journal.outcomes.get(outcome)
+        if number > 1:
+            is_miscounted = bool(step) or earlier is not None
+        else:
+            is_miscounted = earlier is not None and earlier.value.decode() in journal.steps
+        if is_miscounted:
+            raise InvalidInput(
+                f"{name!r} is received inside a step, and so only once; to receive it again, call receive outside steps"
+            )
+        if step and earlier is None:
+            self._store_outcome(outcome, "enclosure", step.encode())
+
+    def options(self, **chosen: Unpack[EnqueueOptions]) -> ChildOptions:
+        """Return a view whose `enqueue` gives a child these options, which are those of `Jobs.options`.
+
+        If another job of the same function has the `id` or `unique` text, it stands in for the child. A `delay` that
+        has become negative counts as 0.
+
+        Raises:
+            InvalidInput, WrongType: an option is unknown or invalid.
+        """
+        return ChildOptions(self, NO_OPTIONS).options(**chosen)
 
     @overload
     def enqueue(
@@ -219,19 +266,32 @@ class Run:
     ) -> Child[T]: ...
     @overload
     def enqueue(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Child[T]: ...
-    def enqueue(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Child[Any]:
+    @overload
+    def enqueue(self, name: str, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Child[Any]: ...
+    def enqueue(self, name: str, function: Any, /, *args: Any, **kwargs: Any) -> Child[Any]:
         """Enqueue a child job, once in the life of this job. The child is kept as long as this job.
 
-        Raises: WrongType, TooLarge.
+        The child has this job's metadata, unless `options` gives it other.
+
+        Args:
+            name: the name of the step.
+            function: a job function, the name of one, or a Django task.
+        Raises:
+            WrongType, TooLarge: as for `Jobs.enqueue`.
         """
-        template = template_of(function, NO_OPTIONS, self._journal.value_bytes_max)
+        return self._enqueue(name, function, args, kwargs, NO_OPTIONS)
+
+    def _enqueue(
+        self, name: str, target: Any, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options
+    ) -> Child[Any]:
+        journal = self._journal
+        signature = children.result_signature(target)
         stored = self._begin(name, "enqueue")
         if stored is None:
-            child = template.make(args, kwargs, Parent(self.queue, self.id, self._journal.record.created, name))
-            stored = records.encode((template.queue, child.id))
-            self._store(name, "enqueue", stored, child.write)
+            chosen = children.inherit_metadata(chosen, journal.record.metadata)
+            stored = children.store(journal, name, children.child_call(target, args, kwargs, chosen))
         queue, child_id = decode_plain(stored)
-        return Child(queue, child_id, partial(self._child_result, name, queue, child_id, template.signature))
+        return Child(queue, child_id, partial(self._child_result, name, queue, child_id, signature))
 
     @contextmanager
     def transaction(self, name: str) -> Iterator[Transaction]:
@@ -272,6 +332,16 @@ class Run:
 
     # -- children -----------------------------------------------------------------------------------------------------
     def _child_result(self, name: str, queue: str, child_id: str, signature: Signature, timeout: int | None) -> Any:
+        try:
+            result = self._child_outcome(name, QueueKeys(queue), child_id, timeout)
+        except JobFailed:
+            self._journal.failed_children[name] = (queue, child_id)
+            raise
+        self._journal.failed_children.pop(name, None)
+        return signature.decode_result(result, in_workflow=True)
+
+    def _child_outcome(self, name: str, keys: QueueKeys, child_id: str, timeout: int | None) -> bytes:
+        """Return the encoded result of a child, or end the run to wait for it. Raises: JobFailed, Timeout."""
         journal = self._journal
         journal.check_going()
         call = self._count_call(name)
@@ -279,29 +349,30 @@ class Run:
         if timed_out not in journal.outcomes:
             self._repeat_failure(name, call)
             if done in journal.outcomes:
-                return signature.decode_result(journal.outcomes[done].value)
-            result = self._read_child(name, call, queue, child_id)
-            if result is not None:
+                return journal.outcomes[done].value
+            child = children.load(journal, name, keys, child_id)
+            if child.state in ENDED:
+                result = self._read_outcome(name, call, keys, child_id, child)
                 self._store_outcome(done, "result", result)
-                return signature.decode_result(result)
-            self._wait(Wait(name, records.child_signal(name), call=call), timeout)
+                return result
+            if timeout is None:
+                children.check_can_run(journal, name, keys, child)
+            retried = 0 if child.queued == child.created else child.queued
+            wait = Wait(name, records.child_signal(name), call=call, retried=retried)
+            self._wait(wait, timeout, children.look_interval(journal, name, child))
             self._store_outcome(timed_out, "timeout", NONE)
         raise Timeout(f"the child {name!r} has not ended in time; it goes on as job {child_id!r}")
 
-    def _read_child(self, name: str, call: int, queue: str, child_id: str) -> bytes | None:
-        """Return the result of a child, or None if it has not ended. Raises: JobFailed, UnknownJob."""
-        keys, get = QueueKeys(queue), self._journal.get
-        value = get(keys.jobs + child_id)
-        if value is None:
-            raise UnknownJob(f"the child {name!r}, job {child_id!r}, was deleted from the store")
-        child = records.JOB.read(keys.jobs + child_id, value)
+    def _read_outcome(self, name: str, call: int, keys: QueueKeys, child_id: str, child: JobRecord) -> bytes:
+        """Return the result of a child that has ended. Raises: JobFailed, UnknownJob."""
         data = keys.data(child_id, child)
         if child.state == "done":
-            return child.result or get(data.result)
-        if not child.ended:
-            return None
-        traceback = (get(data.traceback) or b"").decode(errors="replace")
-        error = failure(job_info(queue, child_id, child, traceback=traceback))
+            result = child.result or self._journal.get(data.result)
+            if result is None:
+                raise children.missing(name, child_id)
+            return result
+        traceback = (self._journal.get(data.traceback) or b"").decode(errors="replace")
+        error = failure(job_info(keys.queue, child_id, child, traceback=traceback))
         self._store_failure(name, call, error)
         raise error
 
@@ -309,7 +380,7 @@ class Run:
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._journal.check_going()
-        if self._uncommitted.forget_if_rolled_back(options.checked_name("the name of a step", name)):
+        if self._uncommitted.forget_if_rolled_back(checked_name("the name of a step", name)):
             self._used.discard(name)
         self._check_unused(name)
         stored = self._journal.steps.get(name)
@@ -319,13 +390,14 @@ class Run:
         return None if stored is None else stored.value
 
     def _check_unused(self, name: str) -> None:
-        if options.checked_name("the name of a step", name) in self._used:
+        if checked_name("the name of a step", name) in self._used:
             raise InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:
         """Store the exception of a step, or raise the stored one. The function may then try that step again."""
         call = self._count_call(name)
+        token = _enclosing_step.set(name)
         try:
             self._repeat_failure(name, call)
             yield
@@ -334,6 +406,9 @@ class Run:
             if not isinstance(error, Retry) and self._failure_name(name, call) not in self._journal.outcomes:
                 self._store_failure(name, call, error)
             raise
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                _enclosing_step.reset(token)
 
     def _store_failure(self, name: str, call: int, error: Exception) -> None:
         from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
@@ -366,15 +441,64 @@ class Run:
         journal.commit(step_write(journal.data.outcomes + name, kind, value))
         journal.outcomes[name] = records.StepRecord(records.FORMAT, kind, 0, value)
 
-    def _wait(self, wait: Wait, duration: int | None) -> None:
-        """End the run in order to wait, unless the time of this wait is over."""
-        until = 0 if duration is None else time.time_ns() + duration
+    def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
+        """End the run in order to wait, unless the time of this wait is over.
+
+        Args:
+            interval: if no signal will come, the nanoseconds after which the job is woken to look again.
+        """
+        now = time.time_ns()
+        deadline = NEVER if duration is None else now + duration
         earlier = self._journal.record.wait
-        if earlier is not None and (earlier.step, earlier.call) == (wait.step, wait.call) and duration is not None:
-            duration, until = 0 if earlier.expired else duration, earlier.until or until
-        if duration != 0:
-            self._uncommitted.note_wait()
-            self._journal.end(Suspend(msgspec.structs.replace(wait, until=until)))
+        if duration is not None and earlier is not None and _is_same_wait(earlier, wait):
+            if earlier.expired and not earlier.deadline:
+                return
+            if (earlier.deadline or earlier.until) not in (0, NEVER):
+                deadline = earlier.deadline or earlier.until
+        if duration == 0:
+            return
+        if interval and now + interval < deadline:
+            wait = msgspec.structs.replace(wait, until=now + interval, deadline=deadline)
+        elif deadline != NEVER:
+            wait = msgspec.structs.replace(wait, until=deadline)
+        self._uncommitted.note_wait()
+        self._journal.end(Suspend(wait))
+
+
+def _is_same_wait(earlier: Wait, wait: Wait) -> bool:
+    return (earlier.step, earlier.call, earlier.retried) == (wait.step, wait.call, wait.retried)
+
+
+class ChildOptions:
+    """The options for children of a workflow, from `Run.options`."""
+
+    def __init__(self, run: Run, chosen: Options) -> None:
+        self._run = run
+        self._chosen = chosen
+
+    def options(self, **chosen: Unpack[EnqueueOptions]) -> ChildOptions:
+        """Return a view with further options. See `Run.options`."""
+        delay = chosen.get("delay")
+        if delay is not None:
+            chosen["delay"] = _remaining("delay", delay) / SECOND
+        return ChildOptions(self._run, self._chosen.updated(chosen))
+
+    @overload
+    def enqueue(
+        self, name: str, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Child[T]: ...
+    @overload
+    def enqueue(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Child[T]: ...
+    @overload
+    def enqueue(self, name: str, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Child[Any]: ...
+    def enqueue(self, name: str, function: Any, /, *args: Any, **kwargs: Any) -> Child[Any]:
+        """Enqueue a child with these options, as `Run.enqueue` does.
+
+        Raises:
+            WrongType, TooLarge, InvalidInput: as for `Jobs.enqueue`.
+            Conflict: the `id` or `unique` text belongs to the workflow itself, or to a job of another function.
+        """
+        return self._run._enqueue(name, function, args, kwargs, self._chosen)
 
 
 class Child(Generic[T]):
@@ -385,10 +509,15 @@ class Child(Generic[T]):
         self.id = job_id
         self._result = result
 
-    def result(self, timeout: options.Duration | datetime | None = None) -> T:
+    def result(self, timeout: Duration | datetime | None = None) -> T:
         """Return the child's result. Until it has one, the workflow waits as in `Run.sleep`.
 
-        Raises: JobFailed, JobCancelled, Timeout.
+        If the child's failure makes the workflow fail, a retry of the workflow retries the child.
+
+        Raises:
+            JobFailed, JobCancelled: the child has no result.
+            Timeout: it has not ended in time, and goes on.
+            Conflict: it has the workflow's `key`, and so cannot begin before the workflow has ended.
         """
         return self._result(None if timeout is None else _remaining("timeout", timeout))
 

@@ -51,6 +51,7 @@ SUSPECT_INTERRUPTIONS: Final = 2
 FRESH_CLAIM: Final = SECOND // 2
 """A run whose claim is older than this confirms it before it begins. A younger claim is never parked."""
 HOOK_PRIORITY: Final = 2**31 - 1
+WORKER_DIED: Final = "zcluster.errors.WorkerDied"
 _CLAIM_BYTES: Final = 28
 _SLACK_BYTES: Final = 12
 """A first claim adds about _CLAIM_BYTES to a record, which is not padded again if it is less than this too short."""
@@ -345,7 +346,7 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
         error_type=raised.error_type,
     )
     if is_last:
-        return replace(record, state="failed", ended=now)
+        return replace(record, state="failed", ended=now, final=raised.final)
     longest = max(policy.backoff, BACKOFF_MAX) if policy.backoff_max is None else policy.backoff_max
     pause = backoff(policy.backoff, record.failures - 1, longest)
     if policy.jitter:
@@ -373,9 +374,7 @@ def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int
 
 
 def _died(record: JobRecord, reason: str, now: int) -> JobRecord:
-    return replace(
-        record, state="failed", ended=now, error=f"WorkerDied: {reason}", error_type="zcluster.errors.WorkerDied"
-    )
+    return replace(record, state="failed", ended=now, error=f"WorkerDied: {reason}", error_type=WORKER_DIED)
 
 
 def reclaim(keys: QueueKeys, job: Stored, now: int) -> Write:
@@ -449,6 +448,7 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
         first_started=0,
         started=0,
         ended=0,
+        final=False,
         error=old.error if old.error_type else "",
         reserve=b"",
     )

@@ -47,6 +47,7 @@ class Converter:
         advice: for the error about a value whose type is lost.
     Attributes:
         exact_types: the types whose values all come back unchanged, and so need no check.
+        is_plain: the annotation has no class whose code decoding could call.
     """
 
     def __init__(self, annotation: Any = Any, advice: str = _ADVICE) -> None:
@@ -55,10 +56,21 @@ class Converter:
         self.exact_types = (
             ATOMS if annotation is Any else ATOMS.intersection(filter(inspect.isclass, members or (annotation,)))
         )
+        self.is_plain = annotation is Any or len(self.exact_types) == len(members or (annotation,))
+        self._annotation = annotation
         try:
             self.decode = unpacker(annotation)
         except _ERRORS as error:
             self.decode, self._advice = decode_plain, _unusable(error)
+            self.is_plain = True
+
+    def decode_again(self, data: bytes | msgspec.Raw) -> Any:
+        """Decode a value that a workflow has had before, even if the checks of its class no longer pass."""
+        if self.is_plain:
+            return self.decode(data)
+        from zcluster.jobs import restoring
+
+        return restoring.decode_again(self._annotation, self.decode, bytes(data))
 
     def encode(self, value: object, what: str) -> bytes:
         """Raises: WrongType, naming the value as `what`."""
@@ -193,27 +205,49 @@ class Signature:
             if len(self._valid_shapes) < SHAPES_MAX:
                 self._valid_shapes.add(shape)
 
-    def decode_arguments(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
-        """Raises: WrongType, if the stored arguments do not match the annotations."""
+    def decode_arguments(self, data: bytes, is_replay: Callable[[], bool] = bool) -> tuple[list[Any], dict[str, Any]]:
+        """Decode the arguments of a job.
+
+        Args:
+            is_replay: tells whether a workflow has had them before. It is called only if that matters.
+        Raises:
+            WrongType: the stored arguments do not match the annotations.
+        """
+
+        def decode(converter: Converter, raw: msgspec.Raw) -> Any:
+            if not converter.is_plain and is_replay():
+                return converter.decode_again(raw)
+            return converter.decode(raw)
+
         positional, keywords = _split(data)
         args, kwargs, label = [], {}, ""
         try:
             for position, raw in enumerate(positional):
                 label, converter = self._at(position)
-                args.append(converter.decode(raw))
+                args.append(decode(converter, raw))
             for name, raw in keywords.items():
                 label = repr(name)
-                kwargs[name] = self._keywords.get(name, self._other_keywords).decode(raw)
+                kwargs[name] = decode(self._keywords.get(name, self._other_keywords), raw)
         except msgspec.ValidationError as error:
             raise WrongType(
                 f"the stored argument {label} of {self._name} does not match its annotation: {error}"
             ) from None
         return args, kwargs
 
-    def decode_result(self, data: bytes) -> Any:
-        """Raises: WrongType, if the stored result does not match the annotation. None always does."""
+    def decode_result(self, data: bytes, *, in_workflow: bool = False) -> Any:
+        """Decode the result of a job or a step.
+
+        Args:
+            in_workflow: a workflow reads it in each of its runs, and must always get the same value.
+        Raises:
+            WrongType: the stored result does not match the annotation. None always does.
+        """
+        if data == NONE:
+            return None
         try:
-            return None if data == NONE else self.result.decode(data)
+            if in_workflow:
+                return self.result.decode_again(data)
+            return self.result.decode(data)
         except msgspec.ValidationError as error:
             raise WrongType(f"the stored result of {self._name} does not match its annotation: {error}") from None
 

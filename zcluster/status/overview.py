@@ -67,6 +67,7 @@ def job_values(info: JobInfo) -> dict[str, str]:
         "unique": info.unique,
         "parent": info.parent,
         "steps": ", ".join(info.steps),
+        "unreceived": repr(info.unreceived) if info.unreceived else "",
         "progress": "" if info.progress is None else repr(info.progress),
         "result": repr(info.result) if info.state == "done" else "",
     }

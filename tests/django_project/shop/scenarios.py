@@ -124,6 +124,13 @@ class Deployed(TransactionTestCase):
         command("jobs", "deploy", "mysite.jobs")
         cls.addClassCleanup(command, "jobs", "undeploy", "mysite.jobs")
 
+    def test_task_is_a_child_with_its_own_options(self):
+        child_id, *results = finished(work.enqueue_children.enqueue()).return_value
+        assert results == [["mail", 5, None], ["default", 7, "own"], ["mail", 5, None], []]
+        assert work.describe.get_result(child_id).return_value == results[0]
+        traced = client.jobs.options(metadata={"trace": "t1"}).enqueue("shop.tasks.work:enqueue_children")
+        assert traced.result(PATIENCE_S)[1:] == [["mail", 5, "t1"], results[1], ["mail", 5, "t1"], ["trace"]]
+
     def test_schedule_of_a_plain_job_function_is_served(self):
         schedules = [schedule.function for queue in client.jobs.queues() for schedule in queue.schedules]
         assert "shop.tasks.work:close_the_year" in schedules

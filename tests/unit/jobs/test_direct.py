@@ -45,6 +45,17 @@ def test_steps_and_children_run_inline_and_nothing_waits() -> None:
     assert calling(lambda run: run.id) != calling(lambda run: run.id)
 
 
+def test_a_named_child_with_options_runs_inline() -> None:
+    def parent(run: zcluster.Run) -> list:
+        view = run.options(id="chosen", delay=-5)
+        child = view.enqueue("child", f"{__name__}:double", 4)
+        return [child.id, child.result(), run.receive("item", 1), run.receive("item", 1)]
+
+    assert calling(parent) == ["chosen", 8, None, None]
+    with pytest.raises(zcluster.NotSupported, match="not imported"):
+        calling(lambda run: run.enqueue("child", "other:function"))
+
+
 def test_the_mistakes_of_a_workflow_show_in_a_direct_call() -> None:
     with pytest.raises(zcluster.WrongType, match="result of step 'charge'"):
         order(lambda number: object(), 1)

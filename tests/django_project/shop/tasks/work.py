@@ -64,6 +64,29 @@ def enqueue_another():
     return echo.enqueue("inner").id
 
 
+@task(takes_context=True, queue_name="mail", priority=5)
+def describe(context):
+    task = context.task_result.task
+    return [zcluster.current_job().queue, task.priority, zcluster.current_job().metadata.get("trace")]
+
+
+@zcluster.job
+def list_metadata():
+    return list(zcluster.current_job().metadata)
+
+
+@task
+def enqueue_children():
+    run = zcluster.current_job()
+    children = [
+        run.enqueue("task", describe),
+        run.options(queue="default", metadata={"trace": "own"}).enqueue("changed", describe.using(priority=7)),
+        run.enqueue("named", "shop.tasks.work:describe"),
+        run.enqueue("plain", list_metadata),
+    ]
+    return [children[0].id, *(child.result() for child in children)]
+
+
 @task
 def lose_connection():
     """Use the database, and leave its connection closed behind Django's back, as a database server does."""

@@ -1,0 +1,137 @@
+"""The values that `Job.send` leaves for `Run.receive`: one queue for each job and name.
+
+    message/NAME              the first value, until it is received
+    later-message/NAME<tab>N  each further value. N begins with the store's revision, so keys sort in sending order
+    repeated/NAME             exists once the workflow has found no value in a second or later `receive`
+    step/NAME                 the result of the first `receive`; that of the Nth is in step/NAME<tab>N
+
+These are data keys of the job. The first value and its step have the keys that every release reads, so programs and job
+runners of different releases can send and receive once. A name cannot contain a tab.
+
+Each send also sets the job's signal for that name, which wakes it. A workflow deletes the signal before it waits again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from zcluster.coordination.steps import Steps, current_revision
+from zcluster.jobs import records
+from zcluster.jobs.journal import LOGGER, Journal, step_write
+from zcluster.jobs.overview import listing, read
+from zcluster.jobs.records import DataKeys, QueueKeys
+from zcluster.jobs.request import CLOCK
+from zcluster.jobs.transitions import Write
+from zcluster.jobs.values import NONE
+
+
+def step_name(name: str, number: int) -> str:
+    """Return the name of the step that stores the result of a `receive`. `number` counts its calls from 1."""
+    if number == 1:
+        return name
+    return f"{name}\t{number}"
+
+
+def shown_step(step: str) -> str:
+    """Return the name of any step as reports show it."""
+    return step.replace("\t", " #")
+
+
+def unreceived(data: DataKeys, values: Mapping[str, bytes]) -> dict[str, list[bytes]]:
+    """Return the values that wait among a job's data keys, by name and in the order of sending."""
+    queues: dict[str, list[bytes]] = {}
+    for prefix in (data.messages, data.later_messages):
+        for key in sorted(key for key in values if key.startswith(prefix)):
+            name = key.removeprefix(prefix).partition("\t")[0]
+            queues.setdefault(name, []).append(values[key])
+    return queues
+
+
+# -- sending ----------------------------------------------------------------------------------------------------------
+def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes) -> Steps[bool]:
+    """Add a value to a job's queue for this name. The job's record is the fence of its run, and stays as it is.
+
+    Returns:
+        False if the workflow's only `receive` of this name has timed out.
+    """
+    signal = keys.signal(data.ref, records.sent_signal(name))
+
+    def store_first(kv: Any, timeout: float) -> Any:
+        transaction = kv.transaction()
+        transaction.compare(data.steps + name, None)
+        transaction.compare(data.messages + name, None)
+        transaction.put(data.messages + name, message)
+        transaction.put(signal, b"")
+        return transaction.commit(timeout)
+
+    if (yield store_first):
+        return True
+    # The signal is read first, because a workflow writes `repeated` when it deletes the signal.
+    if (yield from read(signal)) is None and (yield from read(data.repeated + name)) is None:
+        return False
+    revision = yield from current_revision()
+    key = f"{data.later_messages}{name}\t{revision:016x}{CLOCK.read():016x}{CLOCK.process}"
+
+    def store_later(kv: Any, timeout: float) -> Any:
+        transaction = kv.transaction()
+        transaction.put(key, message)
+        transaction.put(signal, b"")
+        return transaction.commit(timeout)
+
+    yield store_later
+    return True
+
+
+# -- receiving --------------------------------------------------------------------------------------------------------
+def receive(journal: Journal, name: str, number: int, wait: Callable[[], None]) -> bytes:
+    """Move the oldest value of a name into the step of this `receive`, and return it.
+
+    Args:
+        number: counts the run's calls of `receive` with this name, from 1.
+        wait: is called if there is no value. It ends the run, or returns if the timeout is over.
+    Returns:
+        The encoded value, or an encoded None after the timeout.
+    """
+    step_key = journal.data.steps + step_name(name, number)
+    while True:
+        removal = _oldest(journal, name, number)
+        if removal.expected is None:
+            if number > 1 and _maybe_reset_signal(journal, name):
+                continue  # a value may have come before the signal was deleted
+            wait()
+        value = removal.expected or NONE
+        if journal.commit(step_write(step_key, "receive", value), removal):
+            return value
+
+
+def _oldest(journal: Journal, name: str, number: int) -> Write:
+    """Return the write that removes the next value. Its `expected` is that value, or None if there is none."""
+    if number > 1:
+        later = journal.read(lambda: listing(f"{journal.data.later_messages}{name}\t", limit=1))
+        for key, value in later.items():
+            return Write(key, value, None)
+    key = journal.data.messages + name
+    return Write(key, journal.get(key), None)
+
+
+def _maybe_reset_signal(journal: Journal, name: str) -> bool:
+    """Delete the signal of the values that have been received, and tell senders that further ones are expected."""
+    signal = journal.keys.signal(journal.data.ref, records.sent_signal(name))
+    key = journal.data.repeated + name
+    mark = journal.get(key)
+    if mark is not None and journal.get(signal) is None:
+        return False
+    # The mark changes each time, so a delayed copy of this write cannot delete a later signal.
+    journal.commit(Write(key, mark, b"%d" % CLOCK.read(), others=((signal, None),)))
+    return True
+
+
+def warn_of_unreceived(journal: Journal) -> None:
+    """Log a warning if a workflow that has called `receive` returns while further values wait."""
+    if journal.read(lambda: listing(journal.data.later_messages, limit=1)):
+        LOGGER.warning(
+            "job %r (%s) has returned without receiving all values that were sent to it; `zcluster jobs show` has them",
+            journal.id,
+            journal.record.function,
+        )
