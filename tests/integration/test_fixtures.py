@@ -109,6 +109,21 @@ def test_wait_reports_failed_jobs_and_those_that_cannot_run(zcluster_jobs: JobsU
     assert 'raise LookupError("no such order")' in zcluster_jobs.report()
 
 
+def test_a_schedule_is_run_now_and_the_report_shows_its_job_without_internal_keys(zcluster_jobs: JobsUnderTest) -> None:
+    @zcluster.job(cron="0 0 1 1 *", name="shop:yearly")
+    def yearly(days: int = 0) -> float:
+        return zcluster.current_job().step("count", int, 7) / days
+
+    zcluster_jobs.run(yearly)
+    job = zcluster_jobs.run_schedule(yearly)
+    assert [info.id for info in zcluster_jobs.wait(allow_failures=True)] == [job.id]
+    report = dict(sections(zcluster_jobs.cluster))
+    assert "zcluster/job" not in report["zcluster: what happened"]
+    assert re.match(
+        r"(?s)shop:yearly \w+: failed\n.*steps: count\nTraceback.*ZeroDivisionError", report["zcluster: jobs"]
+    )
+
+
 def test_fastapi_example_passes_its_test_and_a_failure_shows_the_jobs(tmp_path: Path) -> None:
     directory = shutil.copytree(ROOT / "examples" / "web", tmp_path / "web")
     passing = (directory / "test_signup.py").read_text()

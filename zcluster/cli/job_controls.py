@@ -38,12 +38,21 @@ def moment_text(epoch_seconds: float | None) -> str:
 
 
 def parse_call(arguments: Sequence[str], keywords: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
-    from zcluster.cli.tasks import parse_argument
-
+    """Parse the arguments of a function that is not imported here. `shell_arguments.choose` settles their types."""
     pairs = [text.partition("=") for text in keywords]
     if not all(name.isidentifier() and equals for name, equals, _ in pairs):
         raise click.UsageError("--keyword takes NAME=VALUE")
-    return list(map(parse_argument, arguments)), {name: parse_argument(value) for name, _, value in pairs}
+    return list(map(_parse_one, arguments)), {name: _parse_one(value) for name, _, value in pairs}
+
+
+def _parse_one(text: str) -> Any:
+    from zcluster.cli.tasks import parse_argument
+    from zcluster.jobs.shell_arguments import ShellArgument
+
+    value = parse_argument(text)
+    if isinstance(value, str):
+        return value
+    return ShellArgument(value, text)
 
 
 def is_deployed(client: Client, queue: str, function: str) -> bool:

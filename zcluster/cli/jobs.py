@@ -1,4 +1,4 @@
-"""The `jobs` commands: the overview, list, show, enqueue, retry and cancel. See also `deploy` and `job_controls`.
+"""The `jobs` commands: the overview, list, show, enqueue, run-schedule, retry and cancel. See also `job_controls`.
 
 QUEUE    WAITING  RUNNING  DONE   FAILED  CANCELLED  RUNNERS
 default  12       3        1,204  1       0          1
@@ -41,6 +41,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, plain_table, shorten
 
 if TYPE_CHECKING:
+    from zcluster.api import Client
     from zcluster.jobs.client import Job
     from zcluster.jobs.info import JobInfo, QueueInfo
     from zcluster.jobs.records import State
@@ -50,6 +51,11 @@ if TYPE_CHECKING:
 NOTE_CHARACTERS_MAX: Final = 100
 VALUE_CHARACTERS_MAX: Final = 2_000
 SCHEDULES_SHOWN_MAX: Final = 50
+
+wait_option = click.option("--wait", is_flag=True, help="Wait for the job and print its result; exit 10 if it fails.")
+timeout_option = click.option(
+    "--timeout", type=DURATION, metavar="TIME", help="With --wait: exit 7 after this time. The job stays."
+)
 
 
 @click.group("jobs", cls=VerbGroup, invoke_without_command=True)
@@ -228,8 +234,8 @@ def _show_update(app: App, info: JobInfo) -> None:
 @click.option("--at", type=MOMENT, metavar="DATE", help="Start no earlier than this, such as 2030-01-31T09:00.")
 @click.option("--priority", type=int, metavar="N", help="Higher priorities run first.")
 @click.option("--key", metavar="KEY", help="Jobs with the same key run one at a time, in order.")
-@click.option("--wait", is_flag=True, help="Wait for the job and print its result; exit 10 if it fails.")
-@click.option("--timeout", type=DURATION, metavar="TIME", help="With --wait: exit 7 after this time. The job stays.")
+@wait_option
+@timeout_option
 @pass_app
 @click.pass_context
 def enqueue(
@@ -245,7 +251,8 @@ def enqueue(
 ) -> None:
     r"""Store a job and print its id. The function is not imported here.
 
-    Each ARGUMENT and VALUE is parsed as JSON if possible, and passed as a string otherwise.
+    Each ARGUMENT and VALUE is parsed as JSON if possible. It stays a string otherwise, and if the parameter's
+    annotation takes only the string, as `str` does.
 
     \b
     zcluster jobs enqueue shop.jobs:send ada '{"items": 3}' --delay 10m
@@ -266,14 +273,39 @@ def enqueue(
                     f"Use --unique for --id, or run that job again: {app.command} jobs retry {shlex.quote(job.id)}"
                 )
             )
-        if not wait:
-            app.emit({"id": job.id, "queue": job.queue, "function": function})
-            app.show(escape(job.id))
-        if not is_deployed(client, job.queue, function):
-            app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
-        if wait:
-            app.say(escape(f"Waiting for job {job.id}"))
-            ctx.exit(_show_outcome(app, job.wait(timeout)))
+        ctx.exit(_show_enqueued(app, client, job, function, wait, timeout))
+
+
+@jobs.command("run-schedule", context_settings=LITERAL)
+@click.argument("name")
+@wait_option
+@timeout_option
+@pass_app
+@click.pass_context
+def run_schedule(ctx: click.Context, app: App, name: str, wait: bool, timeout: float | None) -> None:
+    """Enqueue a job of a schedule now, and print its id. The schedule keeps its times.
+
+    NAME is that of a stored schedule, or MODULE:FUNCTION for a function that declares one. Exits 9 if there is none.
+    """
+    if timeout is not None and not wait:
+        raise click.UsageError("--timeout requires --wait")
+    with app.connect() as client:
+        functions = {info.name: info.function for info in client.jobs.schedules()}
+        job = client.jobs.run_schedule(name)
+        ctx.exit(_show_enqueued(app, client, job, functions.get(name, name), wait, timeout))
+
+
+def _show_enqueued(app: App, client: Client, job: Job[Any], function: str, wait: bool, timeout: float | None) -> int:
+    """Print the id of a new job, or wait for its outcome and print that. Return the exit code."""
+    if not wait:
+        app.emit({"id": job.id, "queue": job.queue, "function": function})
+        app.show(escape(job.id))
+    if not is_deployed(client, job.queue, function):
+        app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
+    if not wait:
+        return 0
+    app.say(escape(f"Waiting for job {job.id}"))
+    return _show_outcome(app, job.wait(timeout))
 
 
 def _show_outcome(app: App, info: JobInfo) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import sys
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
@@ -23,6 +23,7 @@ from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobS
 from zcluster.jobs.failure_hooks import on_failure
 from zcluster.jobs.info import JobInfo
 from zcluster.jobs.records import HOOK_PREFIX
+from zcluster.jobs.shell_arguments import ANNOTATED_ATTRIBUTE
 
 
 def serve_tasks(module: str) -> None:
@@ -95,4 +96,5 @@ def _job_function(task: Task) -> Function:
         return await run_async_task(task, spec, args, kwargs)
 
     function = call_async if inspect.iscoroutinefunction(task.func) else call
+    setattr(function, ANNOTATED_ATTRIBUTE, partial(task.func, None) if task.takes_context else task.func)
     return mark_job(function, spec._replace(queue=task.queue_name, priority=int(task.priority)))

@@ -26,10 +26,9 @@ In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries
 (where a job hung).
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing`, `difference` and
-`restoring` (arguments and results), `django_tasks`,
-`exceptions` and `replay` (their stored forms), `direct` (a call without a job), `options`
-and `request` (a new job), `presence` (proof of death), `rate`, `room` (a full store), `logs`,
-and `info` and `overview` (reports).
+`restoring` (arguments and results), `shell_arguments`, `exceptions` and `replay` (their stored forms), `direct` (a call
+without a job), `django_tasks`, `options` and `request` (a new job), `presence` (proof of death), `rate`, `room` (a full
+store), `logs`, and `info` and `overview` (reports).
 """
 
 from __future__ import annotations

@@ -196,6 +196,12 @@ class AsyncJobs(BaseJobs[HasKV]):
         )
         return await run_async(self._client.kv, steps)
 
+    async def run_schedule(self, schedule: Function | str) -> AsyncJob[Any]:
+        """See Jobs.run_schedule."""
+        kv = self._client.kv
+        steps = controls.run_schedule(schedule, self._options, kv.backend.settings.value_bytes_max, self._directory)
+        return AsyncJob(self._client, await run_async(kv, steps))
+
     async def unschedule(self, name: str) -> bool:
         """See Jobs.unschedule."""
         return await run_async(self._client.kv, controls.unschedule(name))

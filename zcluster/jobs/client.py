@@ -335,6 +335,20 @@ class Jobs(BaseJobs["Client"]):
         )
         return run(self._client.kv, steps)
 
+    def run_schedule(self, schedule: Function | str) -> Job[Any]:
+        """Enqueue a job of a schedule now, in addition to those of its times. Its jobs still do not overlap.
+
+        Args:
+            schedule: the name of a stored schedule; or a function that declares a schedule, or its name.
+        Returns:
+            The job, which has the schedule's arguments, queue and priority.
+        Raises:
+            UnknownJob: there is no such schedule.
+        """
+        kv = self._client.kv
+        steps = controls.run_schedule(schedule, self._options, kv.backend.settings.value_bytes_max, self._directory)
+        return Job(self._client, run(kv, steps))
+
     def unschedule(self, name: str) -> bool:
         """Delete a stored schedule. The jobs that it has made stay. Return False if there is none."""
         return run(self._client.kv, controls.unschedule(name))

@@ -1,26 +1,27 @@
-"""Pausing queues, and storing schedules, as steps. The job runners obey both; see `scheduler` and `timetable`."""
+"""Pausing queues, and storing and running schedules, as steps. For the job runners' part, see `timetable`."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from zcluster.coordination.steps import Steps
-from zcluster.errors import InvalidInput, LimitReached, TooLarge
-from zcluster.jobs import options, records, room
-from zcluster.jobs.calls import PAGE, named_queues
-from zcluster.jobs.definition import Function, checked_schedule
+from zcluster.errors import InvalidInput, LimitReached, TooLarge, UnknownJob
+from zcluster.jobs import definition, enqueueing, options, records, room
+from zcluster.jobs.calls import PAGE, Handle, named_queues
+from zcluster.jobs.definition import Function, JobSpec, checked_schedule
 from zcluster.jobs.enqueueing import template_for
 from zcluster.jobs.info import StoredScheduleInfo, stored_schedule_info
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.overview import listing, live_runners, queue_names, read
-from zcluster.jobs.records import FORMAT, PauseRecord, QueueKeys, StoredSchedule
-from zcluster.jobs.request import NO_OPTIONS, Options
+from zcluster.jobs.records import FORMAT, PauseRecord, QueueKeys, ScheduleRecord, StoredSchedule
+from zcluster.jobs.request import NO_OPTIONS, Options, Template
 from zcluster.jobs.transitions import Write
+from zcluster.jobs.values import NO_ARGUMENTS
 
 ARGUMENTS_BYTES_MAX: Final = 64 << 10
 """A schedule's arguments are written again with each of its jobs."""
@@ -72,7 +73,8 @@ def schedule(
     if chosen._replace(queue="", priority=None) != NO_OPTIONS:
         raise InvalidInput("of the job options, a schedule takes only queue and priority")
     template = yield from template_for(function, chosen, ARGUMENTS_BYTES_MAX)
-    arguments, job = template.signature.encode_arguments(*call), template.record
+    arguments, texts = template.encode(*call)
+    job = template.record
     if len(arguments) > ARGUMENTS_BYTES_MAX:
         raise TooLarge(
             f"the arguments of a schedule have {len(arguments):,} bytes, and the limit is {ARGUMENTS_BYTES_MAX:,}; "
@@ -86,6 +88,7 @@ def schedule(
         new = StoredSchedule(
             FORMAT, job.function, arguments, *times, times.next_after(time.time_ns()), "", job.priority, job.hidden
         )
+        new = replace(new, texts=texts)
         value = existing.pop(key, None)
         if value is not None:
             old = records.STORED_SCHEDULE.read(key, value)
@@ -118,6 +121,90 @@ def _left_behind_by(function: str) -> Steps[dict[str, bytes]]:
         if not any(function in runner.functions and not runner.draining for runner in runners.values()):
             found[keys.schedules + function] = value
     return found
+
+
+class _Source(NamedTuple):
+    """A schedule that is run now.
+
+    Attributes:
+        template, arguments, texts: those of its jobs.
+        key: the key of its record.
+        value: the stored record; None if no job runner has seen the schedule yet.
+    """
+
+    template: Template
+    key: str
+    value: bytes | None
+    arguments: bytes = NO_ARGUMENTS
+    texts: bytes = b""
+
+
+def run_schedule(schedule: Function | str, chosen: Options, value_bytes_max: int, directory: str) -> Steps[Handle]:
+    """Enqueue a job of a schedule now, and note it as the schedule's latest. The schedule's times do not change."""
+    if chosen != NO_OPTIONS:
+        raise InvalidInput("the job of a schedule has the schedule's options; call run_schedule without options()")
+    while True:
+        source = yield from _find_schedule(schedule, value_bytes_max)
+        job = source.template.make_encoded(source.arguments, source.texts)
+        writes = [job.write]
+        if source.value is not None:
+            writes.append(Write(source.key, source.value, _with_latest_job(source, source.value, job.id)))
+        is_stored = yield from enqueueing.commit(partial(room.transact, writes), job)
+        if is_stored or (yield from read(job.write.key)) is not None:  # a first try may have been applied
+            return Handle(source.template.queue, job.id, directory)
+
+
+def _with_latest_job(source: _Source, value: bytes, job_id: str) -> bytes:
+    record: ScheduleRecord | StoredSchedule
+    if source.key.startswith(QueueKeys(source.template.queue).stored_schedules):
+        record = records.STORED_SCHEDULE.read(source.key, value)
+    else:
+        record = records.SCHEDULE.read(source.key, value)
+    return records.encode(replace(record, job=job_id))
+
+
+def _find_schedule(schedule: Function | str, value_bytes_max: int) -> Steps[_Source]:
+    """Find the stored schedule with this name, or else the schedule that a function declares."""
+    if not isinstance(schedule, str):
+        spec = definition.required_spec(schedule)
+        if spec.schedule is None:
+            raise UnknownJob(f"{spec.name} declares no schedule; enqueue it, or give the name of a stored schedule")
+        return (yield from _declared(schedule, spec.name, spec.queue, value_bytes_max))
+    name = options.checked_name("the name of a schedule", schedule)
+    for key, value in (yield from _stored_under(name)).items():
+        stored = records.STORED_SCHEDULE.read(key, value)
+        queue = key.removeprefix(records.ROOT).partition("/")[0]
+        spec = JobSpec(stored.function, queue, stored.priority, hide_arguments=stored.hidden)
+        template = Template(spec, Options(key=records.stored_schedule_key(name)), value_bytes_max)
+        return _Source(template, key, value, stored.arguments, stored.texts)
+    known = definition.spec_of(definition.defined.get(name))
+    if known is not None and known.schedule is not None:
+        return (yield from _declared(name, name, known.queue, value_bytes_max))
+    for queue in (yield from _queues_that_declare(name)):
+        return (yield from _declared(name, name, queue, value_bytes_max))
+    raise UnknownJob(
+        f"there is no schedule {name!r}; give the name of a stored schedule, or of a deployed function with cron= or "
+        "every=, as `zcluster jobs` lists them"
+    )
+
+
+def _queues_that_declare(function: str) -> Steps[list[str]]:
+    """Return the queues with a schedule of this function. If it has moved, the queue that has it now comes first."""
+    queues: list[str] = []
+    for queue in (yield from queue_names()):
+        keys = QueueKeys(queue)
+        if (yield from read(keys.schedules + function)) is not None:
+            runners = yield from live_runners(keys, "")
+            is_served = any(function in runner.functions for runner in runners.values())
+            queues.insert(0 if is_served else len(queues), queue)
+    return queues
+
+
+def _declared(function: Function | str, name: str, queue: str, value_bytes_max: int) -> Steps[_Source]:
+    chosen = Options(queue=queue, key=records.schedule_key(name))
+    template = yield from template_for(function, chosen, value_bytes_max)
+    key = QueueKeys(queue).schedules + name
+    return _Source(template, key, (yield from read(key)))
 
 
 def unschedule(name: str) -> Steps[bool]:

@@ -93,7 +93,8 @@ def recover(step: Callable[[Any, float], Any], job: NewJob, failure: Unknown | L
     ) from failure
 
 
-def _commit(step: Callable[[Any, float], Any], job: NewJob) -> Steps[bool]:
+def commit(step: Callable[[Any, float], Any], job: NewJob) -> Steps[bool]:
+    """Make a write that stores `job`, and `recover` if it fails. Return False if a comparison has failed."""
     try:
         return bool((yield step))
     except (Unknown, LimitReached) as failure:
@@ -117,7 +118,7 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
             for write in writes:
                 add_write(chosen.transaction, write)
             return Enqueued(job.id)
-        if (yield from _commit(partial(room.transact, writes) if chosen.unique else partial(store, job), job)):
+        if (yield from commit(partial(room.transact, writes) if chosen.unique else partial(store, job), job)):
             return Enqueued(job.id)
         value = yield from read(job.write.key)
         if value is not None or not chosen.unique:  # else another job was quicker to take the text
@@ -228,7 +229,7 @@ def _store_all(part: list[NewJob], rest: Iterator[NewJob], total: int | None, op
         total = len(part)
     try:
         for batch in _batches(chain(part, rest), operations_max - 3):
-            yield from _commit(partial(_store_batch, batch), batch[0])
+            yield from commit(partial(_store_batch, batch), batch[0])
             ids += [job.id for job in batch]
     except Exception as error:
         of_total = "" if total is None else f" of {total:,}"

@@ -24,7 +24,7 @@ from zcluster import platform
 from zcluster.base.types import SECOND
 from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
-from zcluster.jobs import child_retries, event_loop, hooks, logs, messages, rate, records, stacks
+from zcluster.jobs import child_retries, event_loop, hooks, logs, messages, rate, records, shell_arguments, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.hooks import Hooks
@@ -297,7 +297,10 @@ class JobTask:
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:
-        args, kwargs = self._signature.decode_arguments(arguments, current.get()._journal.is_replay)
+        journal = current.get()._journal
+        if journal.record.texts:
+            arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts)
+        args, kwargs = self._signature.decode_arguments(arguments, journal.is_replay)
         return self._function(*args, **kwargs)
 
     def _call(self, arguments: bytes) -> Any:

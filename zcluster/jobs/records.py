@@ -112,6 +112,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         deferrals: attempts that raised `Retry`.
         parked: it is waiting, although its `runner` has a task for it in line for a worker; see `transitions.park`.
         final: its latest failure is one that a retry cannot help, such as `Abort`.
+        texts: the arguments as they were typed, if they are from a command line; see `shell_arguments`.
     """
 
     format: int
@@ -151,6 +152,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     deferrals: int = 0
     parked: bool = False
     final: bool = False
+    texts: bytes = b""
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -227,7 +229,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     """A schedule that was made at run time. `cron`, `timezone` and `every` are those of a `schedule.Schedule`.
 
     Attributes:
-        arguments: those of each job; see `values`.
+        arguments, texts: those of each job.
         next, job: as in a ScheduleRecord.
     """
 
@@ -241,6 +243,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     job: str = ""
     priority: int = 0
     hidden: bool = False
+    texts: bytes = b""
 
 
 class PauseRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from zcluster.client.shield import shielded
 from zcluster.errors import InvalidInput, TooLarge, WrongType
-from zcluster.jobs import options, records
+from zcluster.jobs import options, records, shell_arguments
 from zcluster.jobs.definition import Function, JobSpec, required_spec, stored_spec
 from zcluster.jobs.records import FORMAT, INLINE_BYTES_MAX, RESERVE, JobRecord, Parent, QueueKeys
 from zcluster.jobs.transitions import Write
@@ -172,11 +172,22 @@ class Template:
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
         """Raises: WrongType, TooLarge."""
+        arguments, texts = self.encode(args, kwargs)
+        return self.make_encoded(arguments, texts, parent)
+
+    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[bytes, bytes]:
+        """Return the `arguments` and `texts` of a job's record. Raises: WrongType."""
+        if self.signature is not UNTYPED:
+            return self.signature.encode_arguments(args, kwargs), b""
+        call, texts = shell_arguments.split(args, kwargs)
+        return UNTYPED.encode_arguments(call.args, call.kwargs), texts
+
+    def make_encoded(self, arguments: bytes, texts: bytes, parent: Parent | None = None) -> NewJob:
+        """Like `make`, with the results of `encode`. Raises: TooLarge."""
         chosen = self._options
-        arguments = self.signature.encode_arguments(args, kwargs)
         now = CLOCK.read()
         job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process
-        record = replace(self.record, created=now, queued=now, arguments=arguments)
+        record = replace(self.record, created=now, queued=now, arguments=arguments, texts=texts)
         if chosen.delay or parent is not None:
             record = replace(record, parent=parent, due=time.time_ns() + chosen.delay if chosen.delay else chosen.at)
         others: tuple[tuple[str, bytes], ...] = ()

@@ -117,7 +117,7 @@ class Timetable:
             return None
         key, job_id = self._keys.stored_schedules + name, _job_id(name, stored.next, "schedule:")
         record = JobRecord(FORMAT, stored.function, now, now, stored.arguments, 0, stored.priority, line)
-        job = self._job(job_id, replace(record, hidden=stored.hidden))
+        job = self._job(job_id, replace(record, hidden=stored.hidden, texts=stored.texts))
         return Write(key, self._values[key], records.encode(replace(stored, next=following, job=job_id)), others=job)
 
     def _job(self, job_id: str, record: JobRecord) -> transitions.Keys:

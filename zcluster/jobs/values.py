@@ -173,6 +173,12 @@ class Signature:
             return self._positional[position]
         return str(position + 1), self._other_positional
 
+    def converter(self, parameter: int | str) -> Converter:
+        """Return the converter of the argument at this position, or with this keyword."""
+        if isinstance(parameter, int):
+            return self._at(parameter)[1]
+        return self._keywords.get(parameter, self._other_keywords)
+
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Raises: WrongType, if the function does not take these arguments or one of them cannot be stored."""
         shape = (*map(type, args), *kwargs, *map(type, kwargs.values())) if kwargs else tuple(map(type, args))
@@ -188,7 +194,7 @@ class Signature:
             positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}")))
             is_exact = is_exact and type(value) in converter.exact_types
         for name, value in kwargs.items():
-            converter = self._keywords.get(name, self._other_keywords)
+            converter = self.converter(name)
             keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}"))
             is_exact = is_exact and type(value) in converter.exact_types
         if is_exact and len(self._exact_shapes) < SHAPES_MAX:
@@ -227,7 +233,7 @@ class Signature:
                 args.append(decode(converter, raw))
             for name, raw in keywords.items():
                 label = repr(name)
-                kwargs[name] = decode(self._keywords.get(name, self._other_keywords), raw)
+                kwargs[name] = decode(self.converter(name), raw)
         except msgspec.ValidationError as error:
             raise WrongType(
                 f"the stored argument {label} of {self._name} does not match its annotation: {error}"

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from types import ModuleType
-from typing import Any, Final
+from typing import Any
 
 from zcluster.apps.application import Application
 from zcluster.apps.contents import Contents, find_declarations
 from zcluster.apps.parts import Declaration, declaration_of
-from zcluster.errors import Error, InvalidInput
+from zcluster.errors import InvalidInput
 from zcluster.jobs import definition
+from zcluster.jobs.client import Job
 from zcluster.jobs.info import JobInfo
 from zcluster.jobs.runner import JobRunner
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.consumers import ConsumersUnderTest
+from zcluster.testing.job_report import describe_jobs, jobs_text
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural
-
-JOBS_SHOWN: Final = 10
 
 
 class JobsUnderTest:
@@ -68,6 +68,14 @@ class JobsUnderTest:
         self._runners.append(self.client.jobs.run(*job_sources, skip_delays=skip_delays))
         return self._runners[-1]
 
+    def run_schedule(self, schedule: Callable[..., object] | str) -> Job[Any]:
+        """Enqueue a job of a schedule now, as `Jobs.run_schedule` does. Call `wait` to let it run.
+
+        Args:
+            schedule: a function that declares a schedule, or the name of that function or of a stored schedule.
+        """
+        return self.client.jobs.run_schedule(schedule)
+
     def wait(self, timeout: float = 60, *, allow_failures: bool = False) -> list[JobInfo]:
         """Wait until no job runs or can start, and the consumers have caught up. Return all jobs, oldest first.
 
@@ -85,7 +93,7 @@ class JobsUnderTest:
         if problems := [problem for queue in self.client.jobs.queues() for problem in queue.problems]:
             raise AssertionError(f"{'; '.join(problems)}. Pass the module of the jobs to zcluster_jobs.run()")
         if not allow_failures and (failed := [job for job in jobs if job.state == "failed"]):
-            raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{self._describe(failed)}")
+            raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{describe_jobs(self.client, failed)}")
         if not allow_failures and (failures := list(consumers.failures())):
             raise AssertionError(escape_lines("\n".join(failures)))
         return jobs
@@ -105,19 +113,7 @@ class JobsUnderTest:
 
     def report(self) -> str:
         """Describe the jobs that are not done."""
-        with suppress(Error):
-            return self._describe([job for job in self.client.jobs.describe() if job.state != "done"]) or "all are done"
-        return "the cluster does not answer"
-
-    def _describe(self, jobs: list[JobInfo]) -> str:
-        lines = []
-        for job in jobs[:JOBS_SHOWN]:
-            lines.append(f"{job.function} {job.id}: {job.state}{f' ({job.waiting_for})' if job.waiting_for else ''}")
-            if job.error:
-                lines.append(self.client.jobs.get(job.id, job.queue).info().traceback or job.error)
-        if len(jobs) > JOBS_SHOWN:
-            lines.append(f"and {len(jobs) - JOBS_SHOWN} more")
-        return escape_lines("\n".join(lines))
+        return jobs_text(self.client) or "no job was enqueued"
 
     def close(self) -> None:
         with ExitStack() as stack:

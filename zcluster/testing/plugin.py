@@ -29,8 +29,6 @@ ALLOW_MARKER = "zcluster_allow_existing"
 FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared", "zcluster_jobs"})
 BEGAN_NS = time.time_ns()
 """Clusters created before this time are the developer's own."""
-JOBS: dict[str, JobsUnderTest] = {}
-"""The `zcluster_jobs` of each test, by its node id."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -103,9 +101,9 @@ def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
 
     own = "zcluster_cluster" in request.fixturenames
     cluster = request.getfixturevalue("zcluster_cluster" if own else "zcluster_shared")
-    JOBS[request.node.nodeid] = JobsUnderTest(cluster, request.module)
-    yield JOBS[request.node.nodeid]
-    JOBS.pop(request.node.nodeid).close()
+    jobs = JobsUnderTest(cluster, request.module)
+    yield jobs
+    jobs.close()
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -120,5 +118,3 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
             for cluster in clusters:
                 report.sections += sections(cluster)
-            if item.nodeid in JOBS:
-                report.sections.append(("zcluster: jobs", JOBS[item.nodeid].report()))

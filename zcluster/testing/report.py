@@ -1,10 +1,10 @@
-"""The report of a failed test: the violation in its history, the cluster's events, and its logs."""
+"""The report of a failed test: the violation in its history, the cluster's events, its logs and its jobs."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +14,8 @@ from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
 from zcluster.cli.history import Line, log_files, recent, sentence, who
 from zcluster.events import Event
+from zcluster.jobs.records import ROOT as JOBS_ROOT
+from zcluster.testing.job_report import jobs_text
 from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text
 from zcluster.text.escaping import escape_lines
@@ -26,6 +28,14 @@ EVENTS_SHOWN: Final = 40
 OPERATIONS_SHOWN: Final = 40
 LOG_LINES_SHOWN: Final = 30
 LINE_MAX: Final = 200
+INTERNAL_PREFIXES: Final = (
+    JOBS_ROOT,
+    "zcluster/job-",
+    "zcluster/services/",
+    "zcluster/streams/",
+    "zcluster/dead-letters/",
+)
+"""The keys of jobs, services and consumers, which the timeline leaves out."""
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT")
 
 
@@ -84,6 +94,23 @@ def _sections(cluster: ClusterUnderTest) -> Iterator[tuple[str, str]]:
         "\n".join(timeline(events, entries, cluster.began_ns, cluster.spec.settings.engine)),
     )
     yield "zcluster: logs", "\n".join(log_lines(recent(log_files(cluster, []), LOG_LINES_SHOWN), cluster.began_at))
+    if any(_concerns_jobs(entry) for entry in entries):  # other tests often end with a broken cluster
+        with cluster.connect() as client:
+            yield "zcluster: jobs", jobs_text(client) or "no job was enqueued"
+
+
+def _concerns_jobs(entry: Entry) -> bool:
+    """Return whether a recorded request names a key of the jobs."""
+    if entry.op[0] == wire.OP_TRANSACT:
+        return JOBS_ROOT.encode() in entry.op[1]
+    return _key_of(entry).startswith(JOBS_ROOT)
+
+
+def _key_of(entry: Entry) -> str:
+    """Return the key or prefix of a recorded request, or "" if it has none."""
+    if len(entry.op) > 1 and isinstance(entry.op[1], str):
+        return entry.op[1]
+    return ""
 
 
 def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
@@ -157,7 +184,9 @@ _ENDS: Final = {"ok": "", "fail": "   (not applied)", "unknown": "   (no answer:
 
 
 def describe_entry(entry: Entry) -> str:
-    """Describe a request and its response in one line; return "" if it does not concern keys."""
+    """Describe a request and its response in one line; return "" if it does not concern the test's keys."""
+    if _key_of(entry).startswith(INTERNAL_PREFIXES):
+        return ""
     if entry.op[0] == wire.OP_LIST:
         told = f": {plural(len(entry.answer[0]) // 2, 'key')}" if entry.status == "ok" else _ENDS[entry.status]
         return f"list {quoted(entry.op[1])}{told}"
@@ -166,8 +195,23 @@ def describe_entry(entry: Entry) -> str:
     if entry.op[0] == WATCHED:
         return f"is notified of {entry.op[1]}: {quoted(text(entry.answer[1]))}"
     for operation in history([entry]):
-        return describe(operation, named=True) + _ENDS[entry.status]
+        shown = _without_internal_keys(operation)
+        if operation.kind == "transact" and not (shown.compare or shown.then or shown.otherwise):
+            return ""
+        if operation.output is False:  # the comparison that has failed may be an internal one
+            shown = replace(shown, compare=operation.compare)
+        return describe(shown, named=True) + _ENDS[entry.status]
     return ""
+
+
+def _without_internal_keys(operation: Operation) -> Operation:
+    """Return the test's own part of a transaction, which may also enqueue a job or store a step."""
+    return replace(
+        operation,
+        compare=tuple(one for one in operation.compare if not one[0].startswith(INTERNAL_PREFIXES)),
+        then=tuple(one for one in operation.then if not one.key.startswith(INTERNAL_PREFIXES)),
+        otherwise=tuple(one for one in operation.otherwise if not one.key.startswith(INTERNAL_PREFIXES)),
+    )
 
 
 def _describe_expiry(entry: Entry) -> str:

@@ -16,7 +16,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
-from zcluster.jobs import IdTaken, Retry, bulk, records, room
+from zcluster.jobs import IdTaken, Retry, bulk, definition, records, room
 
 WAIT_S = 60
 
@@ -26,6 +26,11 @@ pytestmark = pytest.mark.slow
 @zcluster.job
 def echo(value=None):
     return value
+
+
+@zcluster.job
+def label(code: str, count: int = 0, note: str | None = "", anything=None) -> list:
+    return [code, count, note, anything]
 
 
 @zcluster.job(hide_arguments=True, retries=1)
@@ -144,6 +149,44 @@ def test_a_stored_schedule_makes_jobs_with_its_arguments(client: zcluster.Client
         jobs.schedule("tick", echo)
     with pytest.raises(zcluster.WrongType, match="cannot be called"):
         jobs.schedule("tick", echo, 1, 2, every=1)
+
+
+def test_a_stored_schedule_can_be_run_now_and_keeps_its_times(client: zcluster.Client, jobs_command) -> None:
+    z(*jobs_command, "schedule", "labels", f"{__name__}:label", "1.10", "--cron", "0 0 1 1 *", "--priority", "4")
+    (before,) = client.jobs.schedules()
+    job = client.jobs.run_schedule("labels")
+    assert job.result(WAIT_S) == ["1.10", 0, "", None]
+    assert (job.info().priority, job.info().key) == (4, records.stored_schedule_key("labels"))
+    assert client.jobs.schedules() == [msgspec.structs.replace(before, job=job.id)]
+    assert z_json(*jobs_command, "run-schedule", "labels", "--wait")["result"][0] == "1.10"
+    assert asyncio.run(client.aio.jobs.run_schedule("labels")).id == client.jobs.schedules()[0].job
+    client.jobs.unschedule("labels")
+    assert "there is no schedule" in z(*jobs_command, "run-schedule", "labels", code=9).stderr
+    with pytest.raises(zcluster.UnknownJob, match="declares no schedule"):
+        client.jobs.run_schedule(echo)
+
+
+def test_a_declared_schedule_is_found_without_its_module(client: zcluster.Client, jobs_command, monkeypatch) -> None:
+    @zcluster.job(cron="0 0 1 1 *", name="shop:yearly", queue="yearly", priority=2)
+    def yearly() -> str:
+        return "closed"
+
+    with client.jobs.run(yearly) as runner:
+        assert runner.wait_idle(WAIT_S)
+        monkeypatch.delitem(definition.defined, "shop:yearly")
+        info = z_json(*jobs_command, "run-schedule", "shop:yearly", "--wait")
+    assert (info["result"], info["queue"], info["priority"]) == ("closed", "yearly", 2)
+    assert info["key"] == records.schedule_key("shop:yearly")
+
+
+def test_an_argument_from_the_shell_stays_text_if_its_annotation_needs_that(client, jobs_command) -> None:
+    def result(*arguments: str) -> list:
+        return z_json(*jobs_command, "enqueue", f"{__name__}:label", *arguments, "--wait")["result"]
+
+    assert result("12345", "12345", "null", "12345") == ["12345", 12345, None, 12345]
+    assert result('{"a":1}', "--keyword", "note=1e3") == ['{"a":1}', 0, "1e3", None]
+    assert result('"7"') == ["7", 0, "", None]
+    assert "to pass a string" in z(*jobs_command, "enqueue", f"{__name__}:label", "9" * 20, code=2).stderr
 
 
 def test_storing_a_schedule_again_keeps_a_time_that_is_due(client: zcluster.Client) -> None:

@@ -43,6 +43,19 @@ def test_of_many_operations_those_near_a_fault_are_shown() -> None:
     assert "960 operations" in text
 
 
+def test_the_keys_of_jobs_are_left_out() -> None:
+    job = "zcluster/jobs/default/job/1"
+    claim = wire.encode([[[job, b"old"]], [[wire.OP_PUT, job, b"new"]], []])
+    signup = wire.encode([[[job, None]], [[wire.OP_PUT, "users/ada", b"new"], [wire.OP_PUT, job, b"new"]], []])
+    entries = [
+        entry((wire.OP_GET, job), b"old", 1),
+        entry((wire.OP_TRANSACT, claim), [True, [1]], 2),
+        entry((wire.OP_TRANSACT, signup), [True, [2, 2]], 3),
+    ]
+    (line,) = timeline([], entries, 0, "raft")[1:]
+    assert line.endswith('together put users/ada "new"')
+
+
 def test_complaint_names_what_nobody_wrote() -> None:
     def complain(*entries: Entry) -> str:
         operations = history(entries)

@@ -1,0 +1,99 @@
+"""Arguments from a command line, where `12345` may be a number or a string.
+
+The command parses each argument as JSON if it can, and does not import the function. So the text travels beside the
+value, and the process that has the function chooses: it takes the text if that matches the parameter's annotation and
+the value does not. A job stores the texts in its record:
+
+    texts: [[text or None for each positional argument, ...], {keyword: text, ...}]
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zcluster.errors import WrongType
+from zcluster.jobs.values import PLAIN, UNTYPED, Converter, decode_plain, signature_of
+
+ANNOTATED_ATTRIBUTE: Final = "__zcluster_annotated__"
+"""The attribute of a wrapper without annotations that holds the function whose annotations apply."""
+
+
+class ShellArgument(NamedTuple):
+    """An argument whose text is valid JSON, but not a JSON string."""
+
+    value: Any
+    text: str
+
+
+class Call(NamedTuple):
+    """The arguments of one call."""
+
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+
+
+def choose(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    """Replace each ShellArgument by its value, or by its text if only that matches the function's annotation."""
+    signature = signature_of(getattr(function, ANNOTATED_ATTRIBUTE, function))
+    return Call(
+        [_choose_one(signature.converter(position), argument) for position, argument in enumerate(args)],
+        {name: _choose_one(signature.converter(name), argument) for name, argument in kwargs.items()},
+    )
+
+
+def _choose_one(converter: Converter, argument: object) -> Any:
+    if type(argument) is not ShellArgument:
+        return argument
+    if _is_mismatch(converter, argument.value) and not _is_mismatch(converter, argument.text):
+        return argument.text
+    return argument.value
+
+
+def _is_mismatch(converter: Converter, value: object) -> bool:
+    try:
+        converter.decode(msgspec.msgpack.encode(value))
+    except (msgspec.ValidationError, OverflowError):
+        return True
+    except Exception:  # from the checks of a class; the real decoding reports it
+        return False
+    return False
+
+
+# -- in a job's record ------------------------------------------------------------------------------------------------
+def split(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Call, bytes]:
+    """Return a call with the value of each ShellArgument, and the encoded texts. Those are empty if it has none.
+
+    Raises:
+        WrongType: a value cannot be stored.
+    """
+    if ShellArgument not in map(type, (*args, *kwargs.values())):
+        return Call(args, kwargs), b""
+    positional_texts = [argument.text if type(argument) is ShellArgument else None for argument in args]
+    keyword_texts = {name: argument.text for name, argument in kwargs.items() if type(argument) is ShellArgument}
+    call = Call(list(map(_value_of, args)), {name: _value_of(argument) for name, argument in kwargs.items()})
+    return call, PLAIN.encode([positional_texts, keyword_texts], "the text of an argument")
+
+
+def _value_of(argument: object) -> Any:
+    if type(argument) is not ShellArgument:
+        return argument
+    if type(argument.value) is int and not -(2**63) <= argument.value < 2**64:
+        raise WrongType(
+            f"the argument {argument.text} is too large for a number; to pass a string, write '\"{argument.text}\"'"
+        )
+    return argument.value
+
+
+def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes) -> bytes:
+    """Return a job's encoded arguments with the texts that its function's annotations call for."""
+    args, kwargs = decode_plain(arguments)
+    positional_texts, keyword_texts = decode_plain(texts)
+    for position, text in enumerate(positional_texts):
+        if text is not None:
+            args[position] = ShellArgument(args[position], text)
+    for name, text in keyword_texts.items():
+        kwargs[name] = ShellArgument(kwargs[name], text)
+    return UNTYPED.encode_arguments(*choose(function, args, kwargs))
