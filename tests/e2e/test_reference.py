@@ -97,6 +97,7 @@ run script.py
 streams
 streams seek a group end
 streams skip-lost a group
+streams replay-dead a group
 streams configure a
 streams trim a --before 1
 streams delete a

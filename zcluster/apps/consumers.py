@@ -12,7 +12,7 @@ from zcluster.apps.parts import Declaration, Host, Kind, Part, declare
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_limit
 from zcluster.streams.arguments import checked_name, checked_number
-from zcluster.streams.groups.handle import check_options
+from zcluster.streams.groups.handle import check_options, checked_pause
 from zcluster.streams.groups.member import Options
 
 F = TypeVar("F", bound=Callable[[Any], object])
@@ -48,6 +48,8 @@ def consumer(
     batch_size: int = 256,
     ttl: float = 10,
     timeout: Duration | None = None,
+    backoff: Duration | None = None,
+    backoff_max: Duration | None = None,
 ) -> Callable[[F], F]:
     """Mark a function, or an `async def`, to be called with each batch of a consumer group. `zcluster deploy` runs it.
 
@@ -58,10 +60,11 @@ def consumer(
         group: the name under which the progress is stored.
         members: the number of processes. It cannot exceed `partitions`.
         timeout: the seconds, or the timedelta, after which a batch is interrupted and uses up an attempt.
-        partitions, attempts, dead_letters, batch_size, ttl: see `Stream.group`.
+        partitions, attempts, dead_letters, batch_size, ttl, backoff, backoff_max: see `Stream.group`.
     Raises: InvalidInput, WrongType.
     """
-    options = Options(partitions, attempts, dead_letters, batch_size, ttl)
+    pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
+    options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses)
     check_options(options, checked_name(stream))
     checked_name(group, "the name of a group")
     if checked_number(members, "members", 1) > (partitions or 1):

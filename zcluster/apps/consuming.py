@@ -144,6 +144,8 @@ class MemberLoop:
         """Return whether to commit a batch whose function has returned; not if its transaction has failed."""
         if liveness.forks != self._forks:
             exit_fork()
+        batch._may_reopen = False
+        batch._loop = None
         return not (batch._delivery.committed or batch._delivery.error is not None or interrupt.requested)
 
     @contextmanager
@@ -163,11 +165,15 @@ class MemberLoop:
         delivery, began, self._errors = batch._delivery, time.monotonic_ns(), 0
         place = f"offset {batch[0].offset} of partition {batch.partition}"
         self._tell(Note("began", place))
+        batch._may_reopen = True
+        has_raised = False
         try:
             yield
         except BaseException as error:
             if liveness.forks != self._forks:
                 exit_fork(error)
+            has_raised = True
+            batch._may_reopen = False
             delivery.error = error if isinstance(error, Exception) else RuntimeError(f"the function raised {error!r}")
             if not isinstance(error, LeaseExpired) and not interrupt.requested:
                 self._log(f"has failed at {place}", error)
@@ -178,7 +184,10 @@ class MemberLoop:
             overdue = RuntimeError(f"the batch took more than {self._consumer.timeout / SECOND:g} s")
             delivery.error = overdue if is_overdue else KeyboardInterrupt()  # the latter uses up no attempt
             raise interrupt.Interrupted
-        self._tell(Note("committed") if delivery.committed else Note("failed", reason_of(delivery.error)))
+        if delivery.committed and not has_raised:
+            self._tell(Note("committed"))
+        else:
+            self._tell(Note("failed", reason_of(delivery.error)))
 
     def _log(self, outcome: str, error: BaseException) -> None:
         trace = stacks.without_own_frames("".join(traceback.format_exception(error)))

@@ -1,4 +1,4 @@
-"""The `streams` commands: the overview, append, read, configure, trim, seek, skip-lost and delete.
+"""The `streams` commands: the overview, append, read, configure, trim, seek, skip-lost, replay-dead and delete.
 
 STREAM  FIRST  NEXT    RECORDS  SIZE  RETENTION
 orders  0      18,204  18,204   4.1M  1d, 1.0G
@@ -502,6 +502,36 @@ def skip_lost(app: App, name: str, group: str) -> None:
     app.clear_transient()
     app.emit({"stream": name, "group": group, "skipped": skipped})
     app.show(escape(f"Group {group} of {name} has skipped {plural(skipped, 'lost record')}"))
+
+
+@streams.command("replay-dead", context_settings=LITERAL)
+@stream_argument
+@click.argument("group")
+@click.option("--from", "source", metavar="STREAM", help="Also take this stream's letters whose group is unknown.")
+@pass_app
+def replay_dead(app: App, name: str, group: str, source: str | None) -> None:
+    """Give a consumer group its dead letters again, each once. No other group gets them.
+
+    The group's members may be running. If the command is interrupted, run it again for the remaining letters.
+    """
+    with app.connect() as client:
+        stream, _ = _existing(app, client, name)
+        _require_group(app, stream, group)
+        replayed = stream.group(group).replay_dead(
+            source, progress=lambda count: app.transient(f"   {plural(count, 'dead letter')} replayed …")
+        )
+    app.clear_transient()
+    app.emit({"stream": name, "group": group, "replayed": replayed.letters, "unknown": replayed.unknown})
+    command = f"{app.command} streams replay-dead {shlex.join([name, group])} --from"
+    if replayed.letters:
+        app.show(escape(f"Group {group} of {name} gets {plural(replayed.letters, 'dead letter')} again"))
+    else:
+        app.show(escape(f"No dead letters of group {group} of {name} are known"))
+        if not replayed.unknown and source is None:
+            app.show(escape(f"If an earlier zcluster has written some, name their stream: {command} STREAM"))
+    for other, count in replayed.unknown.items():
+        app.show(escape(f"{other} keeps {plural(count, 'letter')} whose group is unknown"))
+        app.show(escape(f"To give those to this group: {command} {shlex.quote(other)}"))
 
 
 @streams.command("delete", context_settings=LITERAL)

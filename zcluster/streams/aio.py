@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
@@ -144,12 +144,16 @@ class AsyncStream(BaseStream):
         dead_letters: str | None = None,
         batch_size: int = 256,
         ttl: float = 10,
+        backoff: float | timedelta | None = None,
+        backoff_max: float | timedelta | None = None,
     ) -> AsyncGroup:
         """See Stream.group."""
         from zcluster.streams.groups.aio import AsyncGroup
+        from zcluster.streams.groups.handle import checked_pause
         from zcluster.streams.groups.member import Options
 
-        return AsyncGroup(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
+        pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
+        return AsyncGroup(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses))
 
     async def groups(self) -> list[GroupInfo]:
         """See Stream.groups."""

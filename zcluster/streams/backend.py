@@ -113,6 +113,11 @@ class StreamBackend(ABC):
         return (yield from self.append(name, NewRecords(None, [value]), None, timeout, stream_id)).start, []
 
     # -- parts of a transaction: these only queue an operation --------------------------------------------------------
+    def require_transactions(self) -> None:
+        """Raise NotSupported unless an append can be part of a transaction of the store."""
+        if type(self).append_in is StreamBackend.append_in:
+            raise NotSupported(_NO_TRANSACTIONS)
+
     def append_in(
         self, transaction: Operations, name: str, record: NewRecords, expect: int | None
     ) -> PipelineResult[int]:

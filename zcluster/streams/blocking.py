@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Self, overload
 
@@ -173,6 +173,8 @@ class Stream(BaseStream):
         dead_letters: str | None = None,
         batch_size: int = 256,
         ttl: float = 10,
+        backoff: float | timedelta | None = None,
+        backoff_max: float | timedelta | None = None,
     ) -> Group:
         """Return a handle of a consumer group, which its first use creates. See docs/consumer-groups.md.
 
@@ -182,11 +184,15 @@ class Stream(BaseStream):
             dead_letters: The name of the stream for such records. Without one, they are retried until they succeed.
             batch_size: The most records in a batch.
             ttl: The seconds after this program's death until other members get its partitions.
+            backoff: The seconds before a failed batch comes again, by default 0.1. They double with each failure.
+            backoff_max: The limit of that pause: by default 5 seconds, or 5 minutes if `backoff` is given.
         """
         from zcluster.streams.groups.blocking import Group
+        from zcluster.streams.groups.handle import checked_pause
         from zcluster.streams.groups.member import Options
 
-        return Group(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
+        pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
+        return Group(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses))
 
     def groups(self) -> list[GroupInfo]:
         """Describe the stream's consumer groups, in the order of their names."""

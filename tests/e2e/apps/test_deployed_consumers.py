@@ -142,6 +142,45 @@ def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path
     assert client.stream("orders").group("billing").lag() == 1
 
 
+PICKY = """
+import os
+import zcluster
+
+def handle(batch, group):
+    for record in batch:
+        if not os.path.exists("mended"):
+            raise ValueError("not yet")
+        with batch.transaction() as step:
+            step.increment(f"applied/{group}/{record.value.decode()}")
+
+@zcluster.consumer("orders", group="billing", attempts=1, backoff=0.01, dead_letters="orders.bad")
+def bill(batch):
+    handle(batch, "billing")
+
+@zcluster.consumer("orders", group="shipping", attempts=1, backoff=0.01, dead_letters="orders.bad")
+def ship(batch):
+    handle(batch, "shipping")
+"""
+
+
+def test_replayed_dead_letters_reach_only_their_group(client: Client) -> None:
+    Path("picky.py").write_text(PICKY)
+    orders = client.stream("orders")
+    orders.append_all([b"%d" % number for number in range(8)])
+    z("deploy", "picky")
+    until(lambda: client.stream("orders.bad").info().end == 16)
+    Path("mended").touch()
+    applied = {}
+    for group in ("billing", "shipping"):
+        assert z_json("streams", "replay-dead", "orders", group)["replayed"] == 8
+        assert "No dead letters" in z("streams", "replay-dead", "orders", group).stdout
+        until(lambda group=group: not orders.group(group).lag())
+        applied |= {f"applied/{group}/{number}": b"1" for number in range(8)}
+        assert client.kv.list("applied/") == applied
+    assert consumer("billing")["dead_letter_count"] == 0
+    z("streams", "replay-dead", "orders", "biling", code=9)
+
+
 def test_a_deploy_that_cannot_run_everything_changes_nothing(client: Client) -> None:
     Path("twin.py").write_text(LEDGER.format(version="twin", partitions=4))
     with client.stream("orders").group("billing", partitions=2) as group:

@@ -163,6 +163,8 @@ class Streams(SeparateStreams):
     def append_in(self, transaction, name, record, expect):
         return transaction.call(operations.APPEND, name, *record)
 
+    append_all_in = append_in
+
     def hold(self, transaction, name, stream_id, group, partition, offset):
         transaction.call(operations.HOLD, name, stream_id, group, partition, offset)
 

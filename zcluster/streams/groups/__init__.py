@@ -11,8 +11,11 @@ own. See docs/consumer-groups.md.
     blame        whether an uncommitted batch is its records' fault
     letters      dead letters that wait in the store for room in the streams             steps
     admin        creating, repartitioning, seeking, describing and deleting a group      steps
+    origins      which group each dead letter comes from                                 steps
+    replay       giving a group its dead letters again                                   steps
     rest         the notices that wake an idle member
     member       joining, fetching, handing out batches and committing them              steps
+    replaying    a member that also hands out replayed letters                           steps
     handle       options, and the parts of the handles that never wait
     blocking     Group and Batch
     aio          AsyncGroup and AsyncBatch

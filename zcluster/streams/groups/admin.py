@@ -19,6 +19,7 @@ from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
 from zcluster.platform import Life
 from zcluster.streams.backend import StreamBackend
+from zcluster.streams.groups import origins
 from zcluster.streams.groups.blame import Host
 from zcluster.streams.groups.info import GroupInfo, describe
 from zcluster.streams.groups.layout import (
@@ -117,6 +118,8 @@ def _check_stopped(state: GroupState, action: str) -> None:
 def remove_dead_members(host: Host, keys: Keys) -> Steps[None]:
     """Delete the keys of the members whose processes are proven dead, as the end of their leases would later."""
     state = yield from read_state(keys)
+    if keys.replay in state.values:
+        yield from remove_dead_members(host, keys.replays)
     dead = {id_ for id_, member in state.members.items() if host.life_of_process(member.consumer) is Life.DEAD}
     if not dead or keys.settings not in state.values:
         return
@@ -135,6 +138,8 @@ def remove_dead_members(host: Host, keys: Keys) -> Steps[None]:
 def release_for(keys: Keys, consumer: str) -> Steps[None]:
     """Give up the partitions of a member that was killed on purpose, so that its death counts against no record."""
     state = yield from read_state(keys)
+    if keys.replay in state.values:
+        yield from release_for(keys.replays, consumer)
 
     def release(number: int, kv: Any, seconds: float) -> Any:
         position, transaction = state.positions[number], kv.transaction()
@@ -227,13 +232,14 @@ def delete(backend: StreamBackend, keys: Keys) -> Steps[bool]:
 
 
 def delete_orphans(backend: StreamBackend, stream: str) -> Steps[None]:
-    """Delete the keys of groups whose stream was deleted. A failure is harmless: such groups count as missing."""
+    """Delete the keys of the groups and origins of a deleted stream. A failure is harmless: they count as missing."""
     with suppress(Error):
         if states := group_states((yield from _list(stream_prefix(stream)))):
             stream_id = (yield from backend.info(stream, CALL_S)).id
             for state in states:
                 if not state.belongs_to(stream_id):
                     yield from _erase(backend, state)
+        yield from origins.prune(backend, stream)
 
 
 def _erase(backend: StreamBackend, state: GroupState) -> Steps[bool]:
@@ -255,6 +261,8 @@ def _erase(backend: StreamBackend, state: GroupState) -> Steps[bool]:
 
     if not (yield end):
         return False
+    if keys.replays.settings in state.values:
+        yield from backend.delete(keys.replays.stream, CALL_S)
     leftovers = list(state.values)
     for start in range(0, len(leftovers), DELETED_AT_ONCE):
         yield partial(clean, leftovers[start : start + DELETED_AT_ONCE])

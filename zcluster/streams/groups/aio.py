@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 import weakref
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
@@ -19,6 +19,7 @@ from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
+from zcluster.streams.groups.replay import Replayed
 from zcluster.streams.groups.rest import Bell
 
 if TYPE_CHECKING:
@@ -64,7 +65,7 @@ class AsyncBatch(BaseBatch["AsyncGroup"]):
 
     async def commit(self, timeout: float = 10) -> None:
         """See Batch.commit."""
-        if not self._delivery.committed:
+        if self._is_commit_due():
             async with self.transaction(timeout):
                 pass
 
@@ -73,7 +74,7 @@ class AsyncBatch(BaseBatch["AsyncGroup"]):
         """See Batch.transaction. Use it with `async with`."""
         with self._committing(timeout) as commit:
             yield commit.transaction
-            await self._group._run(self._member.finish(self._delivery, commit, timeout))
+            await self._group._run(self._finish(commit, timeout))
 
 
 class AsyncGroup(BaseGroup):
@@ -121,7 +122,7 @@ class AsyncGroup(BaseGroup):
             self._watched_rests = member.rests
             watching = _watch_batches(weakref.ref(self), self._stream.client.kv, member, member.rests)
             self._watcher = asyncio.create_task(watching)
-        return AsyncBatch(self, member, delivery)
+        return AsyncBatch(self, delivery)
 
     async def seek(self, target: admin.SeekTarget) -> int:
         """See Group.seek."""
@@ -130,6 +131,12 @@ class AsyncGroup(BaseGroup):
     async def skip_lost(self) -> int:
         """See Group.skip_lost."""
         return await run_async(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
+
+    async def replay_dead(
+        self, source: str | None = None, *, progress: Callable[[int], object] | None = None
+    ) -> Replayed:
+        """See Group.replay_dead."""
+        return await run_async(self._stream.client.kv, self._replay_dead(source, progress))
 
     async def info(self) -> GroupInfo:
         """See Group.info."""

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
@@ -20,6 +20,7 @@ from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
+from zcluster.streams.groups.replay import Replayed
 from zcluster.streams.groups.rest import ThreadBell
 
 if TYPE_CHECKING:
@@ -43,10 +44,12 @@ class Batch(BaseBatch["Group"]):
     def commit(self, timeout: float = 10) -> None:
         """Mark the records as processed. Does nothing if the batch is already committed.
 
+        Inside a loop over the batch, only the call at its last record commits.
+
         Raises: LeaseExpired, if another member has taken the partition. Unknown or NoQuorum, as `kv.put` does; it is
             safe to call again.
         """
-        if not self._delivery.committed:
+        if self._is_commit_due():
             with self.transaction(timeout):
                 pass
 
@@ -57,10 +60,11 @@ class Batch(BaseBatch["Group"]):
         Its writes are applied exactly once for these records. If the block raises an exception, nothing is written.
 
         Raises: As `commit` and `Transaction.commit` do. Conflict, if a comparison that the block added does not hold.
+            InvalidInput, inside a loop over the batch; its records then come again one at a time.
         """
         with self._committing(timeout) as commit:
             yield commit.transaction
-            self._group._run(self._member.finish(self._delivery, commit, timeout))
+            self._group._run(self._finish(commit, timeout))
 
 
 class Group(BaseGroup):
@@ -122,7 +126,7 @@ class Group(BaseGroup):
         member = self._own_member()
         unseen = self._unseen
         self._unseen = None
-        if unseen is not None and member.is_outstanding(unseen._delivery) and not self._is_stopped():
+        if unseen is not None and unseen._member.is_outstanding(unseen._delivery) and not self._is_stopped():
             return unseen
         delivery = self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
         if delivery is None:
@@ -132,7 +136,7 @@ class Group(BaseGroup):
             self._watcher_stop, self._watched_rests = threading.Event(), member.rests
             arguments = (weakref.ref(self), self._stream.client.kv, member, member.rests, self._watcher_stop)
             threading.Thread(target=_watch_batches, args=arguments, name="zcluster-group", daemon=True).start()
-        return Batch(self, member, delivery)
+        return Batch(self, delivery)
 
     def seek(self, target: admin.SeekTarget) -> int:
         """Move the whole group to an offset, a time, "start" or "end", and return the offset.
@@ -151,6 +155,19 @@ class Group(BaseGroup):
         up to the partition that is furthest ahead.
         """
         return run(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
+
+    def replay_dead(self, source: str | None = None, *, progress: Callable[[int], object] | None = None) -> Replayed:
+        """Give this group its dead letters again, each once, with new attempts. No other group gets them.
+
+        The members may be running. After an error or an interruption, call it again for the remaining letters.
+
+        Args:
+            source: A stream of dead letters. Its letters whose group is unknown are then replayed too.
+            progress: Is called with the number of letters so far.
+        Raises: Conflict, if the group does not exist. LimitReached, if the streams are full. NotSupported, if the
+            streams are in another system than the keys.
+        """
+        return run(self._stream.client.kv, self._replay_dead(source, progress))
 
     def info(self) -> GroupInfo:
         """Describe the group: its lag, members, partitions, and the records that block it."""

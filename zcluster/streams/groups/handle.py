@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import operator
+import weakref
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, ClassVar, Final, Generic, TypeVar, overload
+
+from msgspec.structs import replace
 
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.requests import timeout_ns
@@ -15,6 +19,8 @@ from zcluster.streams.arguments import checked_name, checked_number, checked_sta
 from zcluster.streams.groups.admin import SeekTarget
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Commit, Delivery, Member, Options
+from zcluster.streams.groups.replay import Replayed, Replayer
+from zcluster.streams.groups.replaying import ReplayingMember
 from zcluster.streams.groups.rest import Bell
 from zcluster.streams.handle import BaseStream
 from zcluster.streams.records import Record
@@ -22,6 +28,7 @@ from zcluster.transport import liveness
 
 G = TypeVar("G")
 PARTITIONS_MAX: Final = 256
+PAUSE_S_MAX: Final = 86_400
 
 
 def check_options(options: Options, stream: str) -> None:
@@ -31,8 +38,23 @@ def check_options(options: Options, stream: str) -> None:
     checked_number(options.attempts, "attempts", 1)
     checked_number(options.batch_size, "batch_size", 1)
     ttl_ms(options.ttl)
+    if options.backoff is not None and options.backoff_max is not None and options.backoff_max < options.backoff:
+        raise InvalidInput("backoff_max must be at least backoff, which is the first pause")
     if options.dead_letters is not None and checked_name(options.dead_letters, "dead_letters") == stream:
         raise InvalidInput(f"dead_letters must be another stream than {stream!r}, or a bad record would never leave")
+
+
+def checked_pause(value: object, what: str) -> float | None:
+    """Convert `backoff` or `backoff_max` to seconds. Raises: WrongType, InvalidInput."""
+    if value is None:
+        return None
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise WrongType(f"{what} must be seconds or a timedelta, not {type(value).__name__}")
+    if not 0 < value <= PAUSE_S_MAX:
+        raise InvalidInput(f"{what} must be more than 0 and at most {PAUSE_S_MAX} seconds, not {value}")
+    return float(value)
 
 
 def checked_target(target: SeekTarget) -> SeekTarget:
@@ -47,13 +69,42 @@ def checked_target(target: SeekTarget) -> SeekTarget:
     raise error(f'seek takes an offset, a datetime, "start" or "end", not {target!r}')
 
 
+class _Loop:
+    """One iteration over a batch. The iterator is held weakly, so a loop that was left by `break` has ended."""
+
+    def __init__(self, iterator: Generator[Record, None, None], records: Iterator[Record]) -> None:
+        self._iterator = weakref.ref(iterator)
+        self._records = records
+
+    @property
+    def is_running(self) -> bool:
+        return bool(getattr(self._iterator(), "gi_suspended", False))
+
+    @property
+    def has_records_left(self) -> bool:
+        return self.is_running and operator.length_hint(self._records) > 0
+
+
+def _iterate(records: Iterator[Record]) -> Generator[Record, None, None]:
+    yield from records
+
+
 class BaseBatch(Sequence[Record], Generic[G]):
     """The records of a `Batch` or an `AsyncBatch`."""
 
-    def __init__(self, group: G, member: Member, delivery: Delivery) -> None:
+    _may_reopen = False
+    """The caller commits the batch once the consumer's function has returned; see `Member.reopen`."""
+
+    def __init__(self, group: G, delivery: Delivery) -> None:
         self._group = group
-        self._member = member
+        self._member = delivery.member
         self._delivery = delivery
+        self._records = delivery.records
+        if self._member.is_replay:
+            self._records = [replace(record, offset=-1 - record.offset) for record in delivery.records]
+        self._loop: _Loop | None = None  # the latest one
+        self._loop_around: _Loop | None = None  # had records left when the latest transaction began
+        self._is_refused = False
 
     @property
     def partition(self) -> int:
@@ -70,24 +121,56 @@ class BaseBatch(Sequence[Record], Generic[G]):
     @overload
     def __getitem__(self, index: slice) -> list[Record]: ...
     def __getitem__(self, index: int | slice) -> Record | list[Record]:
-        return self._delivery.records[index]
+        return self._records[index]
 
     def __len__(self) -> int:
-        return len(self._delivery.records)
+        return len(self._records)
 
     def __iter__(self) -> Iterator[Record]:
-        return iter(self._delivery.records)
+        records = iter(self._records)
+        iterator = _iterate(records)
+        self._loop = _Loop(iterator, records)
+        return iterator
+
+    def _is_commit_due(self) -> bool:
+        """Return whether `commit` has something to do. Inside a loop over the batch, it waits for the last record."""
+        if self._delivery.committed:
+            return False
+        if self._loop is not None and self._loop.has_records_left:
+            self._member.split(self._delivery)
+            return False
+        return True
 
     @contextmanager
     def _committing(self, timeout: float) -> Iterator[Commit]:
         """Begin a commit, and remember why it fails. The batch stays outstanding, so the consumer may try another."""
         timeout_ns(timeout)
-        commit = self._member.begin(self._delivery)
+        delivery = self._delivery
+        if delivery.committed and self._may_reopen and len(self) > 1:
+            self._member.reopen(delivery)
+        commit = self._member.begin(delivery, keeps_open=delivery.is_reopened and self._may_reopen)
+        self._loop_around = None
+        if self._loop is not None and self._loop.has_records_left:
+            self._loop_around = self._loop
         try:
             yield commit
         except BaseException as error:
-            self._delivery.error = error
+            delivery.error = error
             raise
+
+    def _finish(self, commit: Commit, timeout: float) -> Steps[None]:
+        """Send a transaction, unless it would commit records that a loop around it has not reached."""
+        loop = self._loop_around
+        if loop is not None and loop is self._loop and loop.is_running and not self._delivery.is_reopened:
+            self._member.split(self._delivery)
+            self._is_refused = True
+        if self._is_refused:  # also at the last record, in case the consumer has caught the earlier refusals
+            raise InvalidInput(
+                "batch.transaction() commits the whole batch, so it cannot be inside a loop over the batch. Nothing "
+                "was written, and the records come again one at a time. Put the loop inside the transaction, or set "
+                "batch_size=1"
+            )
+        return self._member.finish(self._delivery, commit, timeout)
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise WrongType("a batch belongs to the member that received it; pass list(batch), and commit in that member")
@@ -118,7 +201,7 @@ class BaseGroup:
     def _reset(self) -> None:
         """Set up the state that a forked child must not share with its parent."""
         self._forks = liveness.forks
-        self._member = Member(self._stream.client, self._keys, self._options, bell=self._bell_type())
+        self._member: Member = ReplayingMember(self._stream.client, self._keys, self._options, bell=self._bell_type())
         self._watched_rests = 0  # the member's count when the watcher of slow batches started
 
     def _own_member(self) -> Member:
@@ -137,6 +220,11 @@ class BaseGroup:
 
     def _stopped_error(self) -> Closed:
         return Closed(f"this member of {self._keys} is closed; open another with stream.group()")
+
+    def _replay_dead(self, source: str | None, progress: Callable[[int], object] | None) -> Steps[Replayed]:
+        if source is not None:
+            checked_name(source, "source")
+        return Replayer(self._stream.client, self._keys, progress).run(source, self._options.dead_letters)
 
     def _reopen(self) -> Steps[None]:
         self._stopped = False

@@ -40,7 +40,8 @@ class GroupInfo(NamedTuple):
     """The description of a consumer group.
 
     Attributes:
-        lag: The number of records that the group has not committed. If `compacted`, at most those that are left.
+        lag: The number of records that the group has not committed, including replayed letters. If `compacted`,
+            at most those that are left.
         offset: The group has committed all records below this offset.
         members: The names of the live members: each one's program and process id.
         compacted: The stream has dropped records that the group has not read. See `Group.skip_lost`.
@@ -68,7 +69,7 @@ def describe(state: GroupState, stream: StreamInfo) -> GroupInfo:
     return GroupInfo(
         name=state.keys.group,
         stream=stream.name,
-        lag=max(0, stream.end - max(state.done, stream.first)),  # the stream's description may be the older one
+        lag=max(0, stream.end - max(state.done, stream.first)) + state.replay_lag,  # `stream` may be the older reading
         offset=min(state.offsets),
         members=sorted(names.values()),
         partitions=[

@@ -7,6 +7,9 @@
                                   slow/ID        the member's latest SlowBatch, bound to its lease
                                   returned/N     the latest Holder that has stalled in partition N and run again
                                   joined         the id of the member that joined last
+                                  letters/NAME   empty; the group has sent dead letters to the stream of this name
+                                  replay         Replay, once dead letters have been given back to the group
+                                  replays/...    the keys above, for the group's progress in its replay stream
 
 A position counts only if it has the generation of the settings, so one write moves all partitions. Comparing `joined`
 proves that a stopped group has stayed stopped.
@@ -14,6 +17,7 @@ proves that a stopped group has stayed stopped.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Final, TypeVar
@@ -23,10 +27,12 @@ import msgspec
 
 from zcluster.base.checksum import crc32
 from zcluster.errors import InvalidInput
+from zcluster.streams.operations import NAME_BYTES_MAX
 from zcluster.streams.records import Record
 
 T = TypeVar("T")
 ROOT: Final = "zcluster/streams/"
+REPLAYS_ROOT: Final = "zcluster/replays/"
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -134,6 +140,18 @@ class SlowBatch(msgspec.Struct, frozen=True):
         return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
 
 
+class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of a group's replay stream; see `replay`.
+
+    Attributes:
+        end: The end of that stream.
+        is_pending: The group may not have committed all of its records.
+    """
+
+    end: int = 0
+    is_pending: bool = False
+
+
 encode: Final = msgspec.json.Encoder().encode
 
 
@@ -149,12 +167,28 @@ class Keys:
     'zcluster/streams/shop%2Forders/billing/position/2'
     """
 
-    def __init__(self, stream: str, group: str) -> None:
+    def __init__(self, stream: str, group: str, owner: Keys | None = None) -> None:
+        """`owner` is the group whose replay stream this is."""
         self.stream = stream
         self.group = group
+        self.owner = owner
         self.prefix = f"{stream_prefix(stream)}{quote(group, safe='')}/"
+        if owner is not None:
+            self.prefix = owner.prefix + "replays/"
         self.settings = self.prefix + "settings"
         self.joined = self.prefix + "joined"
+        self.replay = self.prefix + "replay"
+
+    @cached_property
+    def replays(self) -> Keys:
+        """The keys with which this group reads its replay stream."""
+        name = f"{REPLAYS_ROOT}{self.prefix.removeprefix(ROOT).removesuffix('/')}"
+        if len(name) > NAME_BYTES_MAX:
+            name = REPLAYS_ROOT + hashlib.sha256(name.encode()).hexdigest()
+        return Keys(name, self.group, self)
+
+    def letters(self, stream: str) -> str:
+        return f"{self.prefix}letters/{quote(stream, safe='')}"
 
     def position(self, partition: int) -> str:
         return f"{self.prefix}position/{partition}"
@@ -172,6 +206,8 @@ class Keys:
         return f"{self.prefix}slow/{member_id}"
 
     def __str__(self) -> str:
+        if self.owner is not None:
+            return f"the replay of {self.owner}"
         return f"group {self.group!r} of stream {self.stream!r}"
 
 
@@ -212,6 +248,28 @@ class GroupState:
         prefix = self.keys.prefix + "member/"
         ids = [key.removeprefix(prefix) for key in self.values if key.startswith(prefix)]
         return {int(id_): member for id_ in ids if id_.isdecimal() and (member := self._decode(prefix + id_, Presence))}
+
+    @cached_property
+    def letter_streams(self) -> list[str]:
+        """The streams to which the group has sent dead letters."""
+        prefix = self.keys.letters("")
+        return [unquote(key.removeprefix(prefix)) for key in self.values if key.startswith(prefix)]
+
+    @cached_property
+    def replay(self) -> Replay:
+        return self._decode(self.keys.replay, Replay) or Replay()
+
+    @cached_property
+    def replays(self) -> GroupState:
+        """The group's state in its replay stream."""
+        return GroupState(self.keys.replays, self.values)
+
+    @property
+    def replay_lag(self) -> int:
+        """The number of replayed letters that the group has not committed."""
+        if not self.replay.is_pending or self.keys.replays.settings not in self.values:
+            return 0
+        return max(0, self.replay.end - self.replays.done)
 
     def slow_batch(self, member_id: int) -> SlowBatch | None:
         """The slow batch that this member is still working on, if any."""

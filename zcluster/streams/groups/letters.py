@@ -3,22 +3,25 @@
 A stream with `until_consumed` frees its space only once the bad record is committed, and the commit needs space for the
 dead letter. So the commit parks the letter in keys, and a member appends it when there is room:
 
-    zcluster/dead-letters/STREAM/TIME-RANDOM/PART     the pieces of the letter's payload (see `streams.blocks`)
+    zcluster/dead-letters/STREAM/TIME-RANDOM-ORIGIN/PART     the pieces of the letter's payload (see `streams.blocks`)
 
 STREAM is the stream of dead letters. The keys belong to no group, so they outlast the deletion of the one that failed.
+ORIGIN names that group (see `origins`); earlier releases leave it out.
 """
 
 from __future__ import annotations
 
 from functools import partial
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import Steps
-from zcluster.errors import LimitReached
+from zcluster.errors import Conflict, LimitReached
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.blocks import decode_payload, encode_payload
+from zcluster.streams.groups import origins
+from zcluster.streams.groups.origins import Origin
 from zcluster.streams.records import NewRecords
 
 ROOT: Final = "zcluster/dead-letters/"
@@ -29,21 +32,32 @@ def prefix_of(stream: str) -> str:
     return f"{ROOT}{quote(stream, safe='')}/"
 
 
-def park(transaction: Any, stream: str, letter: NewRecords, time_ms: int, value_bytes_max: int) -> None:
+def park(
+    transaction: Any,
+    stream: str,
+    letter: NewRecords,
+    time_ms: int,
+    value_bytes_max: int,
+    origin: Origin = origins.UNKNOWN,
+) -> None:
     """Add the writes that park a letter for `stream` to a transaction."""
-    prefix, payload = f"{prefix_of(stream)}{time_ms:015d}-{random_number():x}/", encode_payload(letter)
+    group = f"{quote(origin.stream, safe='')}:{quote(origin.group, safe='')}"
+    prefix = f"{prefix_of(stream)}{time_ms:015d}-{random_number():x}-{group}/"
+    payload = encode_payload(letter)
     for part, start in enumerate(range(0, len(payload), value_bytes_max)):
         transaction.put(f"{prefix}{part:05d}", payload[start : start + value_bytes_max])
 
 
-def deliver(backend: StreamBackend, stream: str) -> Steps[bool]:
+def deliver(kv: Any, backend: StreamBackend, stream: str) -> Steps[bool]:
     """Append the parked letters, oldest first and each exactly once. Return False if there is no room for all."""
     while first := (yield partial(_list, prefix_of(stream), 1)):
         if parts := (yield partial(_list, min(first).rpartition("/")[0] + "/", None)):
             try:
-                yield partial(_move, backend, stream, parts)
+                yield from _move(kv, backend, stream, parts)
             except LimitReached:
                 return False
+            except Conflict:  # another group has appended a letter meanwhile
+                continue
     return True
 
 
@@ -51,11 +65,20 @@ def _list(prefix: str, limit: int | None, kv: Any, seconds: float) -> Any:
     return kv.list(prefix, limit=limit, timeout=seconds)
 
 
-def _move(backend: StreamBackend, stream: str, parts: dict[str, bytes], kv: Any, seconds: float) -> Any:
+def _move(kv: Any, backend: StreamBackend, stream: str, parts: dict[str, bytes]) -> Steps[None]:
     transaction = kv.transaction()
     last = max(parts)
     transaction.compare(last, parts[last])
-    backend.append_in(transaction, stream, NewRecords(*decode_payload(b"".join(parts.values()))), None)
+    letter = NewRecords(*decode_payload(b"".join(parts.values())))
+    yield from origins.queue_letter(backend, transaction, stream, letter, _origin_of(last))
     for key in parts:
         transaction.delete(key)
-    return transaction.commit(seconds)
+    yield lambda _, seconds: transaction.commit(seconds)
+
+
+def _origin_of(key: str) -> Origin:
+    fields = key.split("/")[-2].split("-", 2)
+    if len(fields) < 3:
+        return origins.UNKNOWN
+    stream, _, group = fields[2].partition(":")
+    return Origin(unquote(stream), unquote(group))

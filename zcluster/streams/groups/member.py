@@ -39,7 +39,7 @@ from zcluster.errors import (
     Unknown,
 )
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.groups import admin, letters
+from zcluster.streams.groups import admin, letters, origins
 from zcluster.streams.groups.balance import Balancer
 from zcluster.streams.groups.blame import Cause, Host, cause_of, reason_of
 from zcluster.streams.groups.layout import (
@@ -79,6 +79,8 @@ class Options(NamedTuple):
     dead_letters: str | None
     batch_size: int
     ttl: float
+    backoff: float | None = None
+    backoff_max: float | None = None
 
 
 @dataclass(eq=False)
@@ -86,6 +88,8 @@ class Delivery:
     """A batch that was handed out.
 
     Attributes:
+        member: The member that has handed it out.
+        start: The partition's position at that time.
         attempt: 1, plus the failed attempts of its records.
         target: The partition's position once the batch is committed.
         began_at: The time at which it was handed out.
@@ -94,8 +98,13 @@ class Delivery:
         refusals: The backend's count when it was handed out.
         error: The last exception in the batch's transaction or commit.
         lost: A commit has shown that the member lost the partition.
+        is_split: The consumer commits record by record. Unless the batch is committed, it comes again in single
+            records, and uses no attempt.
+        is_reopened: Its first transaction has committed it, and further ones have taken that back; see `reopen`.
     """
 
+    member: Member
+    start: Position
     partition: Partition
     records: list[Record]
     attempt: int
@@ -107,13 +116,16 @@ class Delivery:
     error: BaseException | None = None
     committed: bool = False
     lost: bool = False
+    is_split: bool = False
+    is_reopened: bool = False
 
 
 class Commit(NamedTuple):
-    """A transaction that commits a batch. `receipt` is the result of the operation that stores the position."""
+    """A transaction that commits a batch. `receipt` is the result of the operation that stores `position`."""
 
     transaction: Any
     receipt: PipelineResult[int]
+    position: Position
 
 
 class Member:
@@ -170,6 +182,14 @@ class Member:
     def _settings(self) -> Settings:
         assert self._state is not None
         return self._state.settings
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether this member reads a group's replay stream."""
+        return self._keys.owner is not None
+
+    def _pause_s(self, position: Position) -> float:
+        return pause_s(position, self._options.backoff, self._options.backoff_max)
 
     def open(self) -> Steps[None]:
         """Create or repartition the group, without joining it."""
@@ -237,6 +257,9 @@ class Member:
                 break
         if self._clock() >= self._letters_at:
             yield from self._deliver_letters()
+        return (yield from self._next_delivery(deadline))
+
+    def _next_delivery(self, deadline: float) -> Steps[Delivery | None]:
         ready = self._ready()
         if ready is None or ready.position.tries or ready.position.setbacks:  # retries must not starve the others
             yield from self._fetch(deadline)
@@ -251,9 +274,11 @@ class Member:
 
     def _ready(self) -> Partition | None:
         """Among the partitions that have a batch, the one whose last turn is longest ago."""
+        return min(self._candidates(), key=lambda held: held.turn, default=None)
+
+    def _candidates(self) -> list[Partition]:
         now = self._clock()
-        ready = (held for held in self._held.values() if held.pending and held.retry_at <= now)
-        return min(ready, key=lambda held: held.turn, default=None)
+        return [held for held in self._held.values() if held.pending and held.retry_at <= now]
 
     def _hand_out(self, partition: Partition) -> Steps[Delivery | None]:
         records = partition.next_records(self._options.batch_size)
@@ -268,7 +293,9 @@ class Member:
         target = partition.committed(len(records))
         notice = SlowBatch(partition.number, partition.holder, partition.stored)
         now, refusals = self._clock(), self._backend.refusals
-        self._outstanding = Delivery(partition, records, attempt, target, now, now + SLOW_S, notice, refusals)
+        self._outstanding = Delivery(
+            self, partition.position, partition, records, attempt, target, now, now + SLOW_S, notice, refusals
+        )
         return self._outstanding
 
     def _fetch(self, deadline: float) -> Steps[None]:
@@ -520,7 +547,8 @@ class Member:
             with suppress(Error):
                 if (delivery := self._outstanding) is not None:
                     delivery.error = delivery.error or error
-                    if delivery.error is not None and cause_of(delivery.error) is not Cause.INTERRUPT:
+                    has_failed = delivery.error is not None and cause_of(delivery.error) is not Cause.INTERRUPT
+                    if has_failed or delivery.is_reopened:
                         with suppress(LimitReached):
                             yield from self._settle()
                 if lease is not None:
@@ -535,15 +563,47 @@ class Member:
                 yield lambda kv, seconds: lease.revoke(timeout=min(seconds, lease.ttl))
 
     # -- the outcome of a batch ---------------------------------------------------------------------------------------
-    def begin(self, delivery: Delivery) -> Commit:
-        """Start a transaction that commits the batch. Raises: InvalidInput, LeaseExpired."""
+    def begin(self, delivery: Delivery, *, keeps_open: bool = False) -> Commit:
+        """Start a transaction that commits the batch, or with `keeps_open` stores the position before it.
+
+        Raises: InvalidInput, LeaseExpired.
+        """
         self._check_outstanding(delivery)
+        position = delivery.target
+        if keeps_open:
+            self._last_turn += 1  # the stored value tells whether this very transaction was applied
+            position = replace(delivery.start, turn=self._last_turn)
         transaction = self._fenced([delivery.partition])
-        return Commit(transaction, self._put_position(transaction, delivery.partition, delivery.target))
+        return Commit(transaction, self._put_position(transaction, delivery.partition, position), position)
+
+    def split(self, delivery: Delivery) -> None:
+        """Hand out single records from now on, because the consumer treats a commit as that of one record."""
+        delivery.is_split = True
+        if self._options.batch_size > 1:
+            self._options = self._options._replace(batch_size=1)
+            LOGGER.warning(
+                "%s: the consumer commits inside its loop over a batch, so this member now gives it one record at a "
+                "time. Put the loop inside one batch.transaction(), or set batch_size=1",
+                self._keys,
+            )
+
+    def reopen(self, delivery: Delivery) -> None:
+        """Let a committed batch take further transactions, which store the position before it until it is committed.
+
+        If the consumer fails meanwhile, the writes so far are repeated, rather than the other records skipped.
+        """
+        self.split(delivery)
+        delivery.committed = False
+        delivery.is_reopened = True
+        self._outstanding = delivery
 
     def _check_outstanding(self, delivery: Delivery) -> None:
         if delivery.committed:
-            raise InvalidInput("this batch is already committed; put all of its writes into one batch.transaction()")
+            raise InvalidInput(
+                f"this batch is already committed, with all its records from offset {delivery.records[0].offset} to "
+                f"{delivery.records[-1].offset}; put all of its writes into one batch.transaction(), or set "
+                "batch_size=1. To get records again, use group.seek()"
+            )
         if delivery is not self._outstanding and not delivery.lost:
             raise InvalidInput(
                 "this batch was given up when the next one was requested or the group was closed, and its records come "
@@ -567,17 +627,21 @@ class Member:
             self._check_outstanding(delivery)
             applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
         if not applied:
-            yield from self._explain_refusal(delivery)
+            yield from self._explain_refusal(delivery, commit)
+        if commit.position is not delivery.target:
+            delivery.partition.stored = encode(commit.position)
+            delivery.error = None
+            return
         delivery.committed, self._errors = True, 0
         delivery.partition.move_to(delivery.target, encode(delivery.target))
         if self._outstanding is delivery:
             self._outstanding = None
 
-    def _explain_refusal(self, delivery: Delivery) -> Steps[None]:
+    def _explain_refusal(self, delivery: Delivery, commit: Commit) -> Steps[None]:
         """Raise the reason why a commit was not applied. Return if an earlier one, of unknown outcome, was."""
         partition = delivery.partition
         state = yield from admin.read_state(self._keys)
-        if state.values.get(self._keys.position(partition.number)) == encode(delivery.target):
+        if state.values.get(self._keys.position(partition.number)) == encode(commit.position):
             return
         if self._holds(partition) and state.matches(self._fence([partition])):
             raise Conflict(
@@ -602,6 +666,12 @@ class Member:
         if (delivery := self._outstanding) is None or not self._holds(partition := delivery.partition):
             self._outstanding = None
             return
+        if delivery.is_split:
+            self._outstanding = None
+            if delivery.is_reopened:
+                yield from self._store({partition: delivery.start})
+                self._forget([partition])  # its buffer lacks the batch's records
+            return
         cause, reason = cause_of(delivery.error), reason_of(delivery.error)
         if delivery.error is None and self._backend.refusals != delivery.refusals:
             cause, reason = Cause.CLUSTER, "an append was refused, and the batch was not committed"
@@ -615,7 +685,7 @@ class Member:
             position = partition.failed(len(delivery.records), reason, self._options.attempts)
         else:
             position = partition.set_back(timed_out=cause is Cause.TIMEOUT)
-        position = replace(position, retry_ms=self._host.time_ms() + round(1000 * pause_s(position)))
+        position = replace(position, retry_ms=self._host.time_ms() + round(1000 * self._pause_s(position)))
         try:
             if not (yield from self._store({partition: position})):
                 self._lengthen_lease(delivery)
@@ -623,7 +693,7 @@ class Member:
             self._forget([partition])
             raise
         if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
-            partition.retry_at = self._clock() + pause_s(position)
+            partition.retry_at = self._clock() + self._pause_s(position)
 
     def _cluster_answers(self) -> Steps[bool]:
         """Whether the keys and the streams, which may be in different systems, answer at once."""
@@ -644,9 +714,9 @@ class Member:
         record, failed = partition.pending[0], partition.position
         letter = NewRecords(None if record.key is None else [record.key], [record.value])
         if (sent := (yield from self._send_letter(partition, stream, letter))) is None:
-            transaction = self._fenced([partition])
+            transaction = self._giving_up(partition, stream)
             value_bytes_max = self._client.kv.backend.settings.value_bytes_max
-            letters.park(transaction, stream, letter, self._host.time_ms(), value_bytes_max)
+            letters.park(transaction, stream, letter, self._host.time_ms(), value_bytes_max, self._origin)
             self._has_parked, self._letters_at = True, -math.inf
             sent = yield from self._apply(transaction, {partition: partition.committed(1)})
         if sent:
@@ -658,21 +728,36 @@ class Member:
         """Append a letter and commit its record. Return whether that was accepted, or None if it must be parked."""
         if self._has_parked:  # letters keep their order
             return None
-        transaction = self._fenced([partition])
+        transaction = self._giving_up(partition, stream)
         try:
-            self._backend.append_in(transaction, stream, letter, None)
-        except NotSupported:  # a crash between the two writes leaves the letter twice, rather than not at all
-            yield from self._backend.append(stream, letter, None, CALL_S)
-        try:
+            try:
+                yield from origins.queue_letter(self._backend, transaction, stream, letter, self._origin)
+            except NotSupported:  # a crash between the two writes leaves the letter twice, rather than not at all
+                yield from self._backend.append(stream, letter, None, CALL_S)
             return (yield from self._apply(transaction, {partition: partition.committed(1)}))
+        except Conflict:  # another group has appended a letter meanwhile
+            return False
         except LimitReached:
             if not (yield from self._backend.info(self._keys.stream, CALL_S)).until_consumed:
                 raise  # the commit would free no space
             return None
 
+    @property
+    def _origin(self) -> origins.Origin:
+        keys = self._keys.owner or self._keys
+        return origins.Origin(keys.stream, keys.group)
+
+    def _giving_up(self, partition: Partition, stream: str) -> Any:
+        """Start the transaction that gives a partition's next record up to this stream of dead letters."""
+        transaction = self._fenced([partition])
+        transaction.put((self._keys.owner or self._keys).letters(stream), b"")
+        return transaction
+
     def _deliver_letters(self) -> Steps[None]:
         if self._options.dead_letters is not None:
-            self._has_parked = not (yield from letters.deliver(self._backend, self._options.dead_letters))
+            self._has_parked = not (
+                yield from letters.deliver(self._client.kv, self._backend, self._options.dead_letters)
+            )
         self._letters_at = self._clock() + (REFRESH_S if self._has_parked else LETTERS_S)
 
     # -- fenced writes ------------------------------------------------------------------------------------------------
@@ -760,7 +845,9 @@ class Member:
         partition = Partition(number, holder, position, stored, died=died, seen=seen)
         partition.cursor = state.offsets[number]
         partition.cluster_id = self._backend.cluster_id()
-        partition.retry_at = self._clock() + min((position.retry_ms - self._host.time_ms()) / 1000, pause_s(position))
+        partition.retry_at = self._clock() + min(
+            (position.retry_ms - self._host.time_ms()) / 1000, self._pause_s(position)
+        )
         self._last_turn = max(self._last_turn, position.turn)
         return partition
 

@@ -22,6 +22,8 @@ from zcluster.streams.records import Page, Record
 
 BACKOFF_S: Final = 0.05
 BACKOFF_S_MAX: Final = 5.0
+CHOSEN_BACKOFF_S_MAX: Final = 300.0
+"""The default limit of a group that has chosen its first pause."""
 DIED: Final = "its consumer died or lost its lease"
 UNKNOWN: Final = 2**63
 
@@ -148,9 +150,12 @@ def backoff_s(failures: int) -> float:
     return backoff(BACKOFF_S, failures, BACKOFF_S_MAX)
 
 
-def pause_s(position: Position) -> float:
-    """The pause after the position's last failure or setback."""
-    return backoff_s(position.attempts + position.setbacks)
+def pause_s(position: Position, first_s: float | None = None, limit_s: float | None = None) -> float:
+    """Return the pause after the position's last failure or setback, given the group's `backoff` and `backoff_max`."""
+    failures = position.attempts + position.setbacks
+    if first_s is None:
+        return backoff(BACKOFF_S, failures, limit_s or BACKOFF_S_MAX)
+    return backoff(first_s / 2, failures, limit_s or max(first_s, CHOSEN_BACKOFF_S_MAX))
 
 
 def _excused(position: Position) -> Position:

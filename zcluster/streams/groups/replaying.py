@@ -1,0 +1,109 @@
+"""A member that also hands out the dead letters which `replay` has given back to its group.
+
+While the group's replay stream has records, the member contains a second one for that stream. The second takes exactly
+the partitions that the first holds, so that one key is never in the hands of two members. Their batches take turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+from zcluster.client.log import LOGGER
+from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.errors import Compacted
+from zcluster.streams.groups import admin
+from zcluster.streams.groups.balance import Balancer, Plan
+from zcluster.streams.groups.layout import Replay, encode
+from zcluster.streams.groups.member import Delivery, Member
+from zcluster.streams.groups.partition import Partition
+
+
+class _Follower(Balancer):
+    """Plans to hold the partitions that `wanted` returns."""
+
+    def __init__(self, wanted: Callable[[], Collection[int]]) -> None:
+        super().__init__()
+        self._wanted = wanted
+
+    def plan(self, me: int, requests: Mapping[int, int], holders: Sequence[int | None], now: float) -> Plan:
+        wanted = self._wanted()
+        take = [number for number, holder in enumerate(holders) if holder is None and number in wanted]
+        give_up = [number for number, holder in enumerate(holders) if holder == me and number not in wanted]
+        return Plan(take, give_up, ask=False)
+
+
+class _SecondMember(Member):
+    """The member of the replay stream."""
+
+    def __init__(self, first: Member) -> None:
+        options = first._options._replace(partitions=first._settings.partitions)
+        super().__init__(first._client, first._keys.replays, options, first._clock, first._host)
+        self._allowed = first._held
+        self._balancer = _Follower(self._allowed.keys)
+
+    def _candidates(self) -> list[Partition]:
+        return [held for held in super()._candidates() if held.number in self._allowed]
+
+
+class ReplayingMember(Member):
+    """The member behind a `Group` or an `AsyncGroup`."""
+
+    _second: _SecondMember | None = None
+    _replayed_last = False
+
+    def _turn(self, deadline: float) -> Steps[Delivery | None]:
+        if self._second is not None:  # before this member may give up the partition
+            yield from self._second._settle()
+        return (yield from super()._turn(deadline))
+
+    def _next_delivery(self, deadline: float) -> Steps[Delivery | None]:
+        assert self._state is not None
+        if not self._state.replay.is_pending:
+            yield from self._dismiss_second(None)
+            return (yield from super()._next_delivery(deadline))
+        delivery = None
+        if self._replayed_last:
+            self._replayed_last = False
+            delivery = yield from super()._next_delivery(self._clock())
+        if delivery is None:
+            delivery = yield from self._next_replayed()
+            self._replayed_last = delivery is not None
+        if delivery is None:
+            delivery = yield from super()._next_delivery(deadline)
+        self._is_quiet = False  # no notice tells of the second member's retries
+        return delivery
+
+    def _next_replayed(self) -> Steps[Delivery | None]:
+        if self._second is None:
+            self._second = _SecondMember(self)
+        try:
+            delivery = yield from self._second._turn(self._clock())
+        except Compacted:
+            LOGGER.warning("%s: replayed letters were removed from %r", self._keys, self._keys.replays.stream)
+            yield from self._dismiss_second(None)
+            yield from admin.skip_lost(self._backend, self._keys.replays)
+            return None
+        if delivery is None:
+            yield from self._end_replay_if_done()
+        return delivery
+
+    def _end_replay_if_done(self) -> Steps[None]:
+        state = yield from admin.read_state(self._keys)
+        stream = yield from self._backend.info(self._keys.replays.stream, CALL_S)
+        if not state.replay.is_pending or not state.replays.belongs_to(stream.id) or state.replays.done < stream.end:
+            return
+        transaction = self._fenced(())
+        transaction.compare(self._keys.replay, state.values[self._keys.replay])
+        transaction.put(self._keys.replay, encode(Replay(stream.end)))
+        yield lambda kv, seconds: transaction.commit(seconds)
+        self._forget(())  # read the keys again
+
+    def _dismiss_second(self, error: BaseException | None) -> Steps[None]:
+        second = self._second
+        if second is not None:
+            self._second = None
+            yield from second.leave(error)
+
+    def leave(self, error: BaseException | None) -> Steps[None]:
+        yield from self._dismiss_second(error)
+        yield from super().leave(error)
