@@ -76,6 +76,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
     from zcluster.mapreduce.rows import rows
+    from zcluster.services.backend import replica_number
     from zcluster.services.batching import batched
     from zcluster.services.definition import service
     from zcluster.services.handle import ServiceHandle
@@ -147,6 +148,7 @@ __all__ = [
     "lines",
     "objects",
     "progress",
+    "replica_number",
     "rows",
     "service",
     "worker_number",
@@ -168,6 +170,7 @@ _MODULES = {
     "Versioned": "zcluster.machines.kv.operations",
     "__version__": "zcluster.version",
     "batched": "zcluster.services.batching",
+    "replica_number": "zcluster.services.backend",
     "apps": "zcluster.apps",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",

@@ -32,11 +32,14 @@ class CallFuture(ActorFuture[T]):
     Attributes:
         inputs: waits for the futures among the arguments. None if there are none, or `arguments` has their results.
         size: the bytes that count against BYTES_MAX.
+        is_alone, is_internal: see `Request`.
     """
 
     link: Link
     number = 0
     is_async = False
+    is_alone = False
+    is_internal = False
     inputs: Inputs | None = None
     _report: weakref.finalize[..., Any] | None = None
 
@@ -63,8 +66,10 @@ class CallFuture(ActorFuture[T]):
 
     def report_if_dropped(self, failure: bytes) -> None:
         """Have the method's exception logged, unless the program asks for it before the future is gone."""
-        call = f"the call of {self.method}() on the actor {self.link.actor_id}"
-        self._report = weakref.finalize(self, unseen.report, liveness.forks, call, failure)
+        self._report = weakref.finalize(self, unseen.report, liveness.forks, self._describe(), failure)
+
+    def _describe(self) -> str:
+        return f"the call of {self.method}() on the actor {self.link.actor_id}"
 
     @shielded
     def _decode(self) -> None:

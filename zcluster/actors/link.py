@@ -31,6 +31,7 @@ from zcluster.actors.connection import (
     Hello,
     Item,
     Message,
+    Recall,
     Reply,
     Request,
     Started,
@@ -118,7 +119,8 @@ class Link:
             if self._connection is None and not self._is_searching:
                 self._connect_or_search()
             data, buffers, _ = call.arguments
-            request = Request(call.number, call.method, data, list(map(len, buffers or ())))
+            sizes = list(map(len, buffers or ()))
+            request = Request(call.number, call.method, data, sizes, call.is_alone, call.is_internal)
             if self._connection is None or not self._connection.send(request, buffers):
                 return
             self.sent[call.number] = unsent.pop(call.number)
@@ -148,6 +150,12 @@ class Link:
             self._send_ready()
         elif call.number in self.sent and self._connection is not None:
             self._connection.send(Cancel(call.number, running))
+
+    def recall(self, call: CallFuture[Any]) -> bool:
+        """Ask a replica to hand a call back, unless this process might exit first. Return whether it was asked."""
+        if self.links.is_exiting or call.number not in self.sent or self._connection is None:
+            return False
+        return self._connection.send(Recall(call.number))
 
     def _on_message(self, message: Message, buffers: list[bytearray] | None) -> None:
         if type(message) is Item:
@@ -311,7 +319,7 @@ class Links:
         self.relays = Callbacks(self.channel)  # for dependants, which no done-callback may delay
         self._links: dict[str, Link] = {}
         self.numbers = itertools.count(1)
-        self._has_flushed = False
+        self.is_exiting = False
         if (util := sys.modules.get("multiprocessing.util")) is not None:  # its forked children skip `atexit`
             util.Finalize(None, _flush_at_exit, exitpriority=0)
 
@@ -356,9 +364,9 @@ class Links:
 
     def flush(self) -> None:
         """Wait until all calls have been sent, and report those that were not. Does nothing the second time."""
-        if self._has_flushed:
+        if self.is_exiting:
             return
-        self._has_flushed = True
+        self.is_exiting = True
         if not self.channel.wait(lambda: all(link.is_flushed() for link in list(self._links.values())), EXIT_S):
             actors = ", ".join(link.actor_id for link in list(self._links.values()) if not link.is_flushed())
             sys.stderr.write(

@@ -7,25 +7,37 @@ running loop, and so that probes are answered while its methods run.
 from __future__ import annotations
 
 import asyncio
+import copy
 import inspect
 import os
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from zcluster.actors.handle import has_async_methods
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
-from zcluster.services.batching import BatchedMethod, Item, Result, batched_methods
+from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.tasks.shipping.calls import run_coroutine
 
 
 class HandedBack:
-    """The result of a call that a draining replica has not accepted."""
+    """The result of a call that a draining replica has not begun."""
+
+
+class _Waiting(NamedTuple):
+    """A call that waits for its batch. `is_refused` tells whether it must be handed back by now."""
+
+    arrived_at: float
+    item: Item
+    is_alone: bool
+    is_refused: Callable[[], bool]
+    result: asyncio.Future[Result]
 
 
 class RayReplica:
@@ -46,25 +58,50 @@ class RayReplica:
         self._meter = Meter()
         self._running: dict[object, tuple[int, str]] = {}  # the time of the start, and the method
         self._was_called = asyncio.Event()
+        self._program = blueprint.program
+        self._room = asyncio.Semaphore(blueprint.max_ongoing or sys.maxsize)
+        self._accepted: set[object] = set()
+        self._earlier: set[object] | None = None  # the calls that it had when it retired; None until then
         self._is_draining = False
 
-    async def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if self._is_draining:
+    async def call(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], program: str = "", is_alone: bool = False
+    ) -> Any:
+        """Run a method for a caller, whose `program` is that of its release if it is a replica."""
+        is_refused = partial(self._refuses, program)
+        if is_refused():
             return HandedBack()
         arrived_at, has_failed = time.monotonic_ns(), True
+        key = object()
+        self._accepted.add(key)
         self._meter.arrived(arrived_at)
         self._was_called.set()
+
+        def begin() -> Any:
+            if is_refused():
+                return HandedBack()
+            return getattr(self._instance, method)(*args, **kwargs)
+
         try:
             if method not in self._methods:
                 raise no_such_method(self._name, method, self._methods)
-            if (collector := self._collectors.get(method)) is not None:
-                value = await collector.answer(collector.method.item(args, kwargs))
-            else:
-                value = await self._run(method, partial(getattr(self._instance, method), *args, **kwargs))
+            async with self._room:
+                if (collector := self._collectors.get(method)) is not None:
+                    value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused)
+                else:
+                    value = await self._run(method, begin)
             has_failed = False
             return value
         finally:
+            self._accepted.remove(key)
             self._meter.answered(arrived_at, has_failed)
+
+    async def call_alone(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], program: str) -> Any:
+        """Like `call`, but the call shares no batch."""
+        return await self.call(method, args, kwargs, program, is_alone=True)
+
+    def _refuses(self, program: str) -> bool:
+        return self._is_draining or (self._earlier is not None and program != self._program)
 
     async def _run(self, method: str, function: Callable[[], Any]) -> Any:
         """Call a function where the instance lives, and await its result if that is a coroutine."""
@@ -90,19 +127,32 @@ class RayReplica:
             self._running.pop(key, None)
 
     async def _run_batch(self, name: str, method: BatchedMethod, items: list[Item]) -> list[Result]:
+        results: dict[int, Result] = {}
+        copies = items
+        if len(items) > 1:  # the method may change its arguments before it raises
+            try:
+                copies = [copy.deepcopy(item) for item in items]
+            except Exception as error:
+                return [Result(error=error)] * len(items)
         run = method.run_async if self._thread is None else method.run
-        results: list[Result] = await self._run(name, partial(run, items))
-        return results
+        await self._run(name, partial(run, Batch(copies, items.__getitem__, results.__setitem__)))
+        return [results[index] for index in range(len(items))]
 
     async def probe(self, question: Question) -> Reading:
         self._is_draining |= question == "drain"
+        if question in ("retire", "drain"):
+            if self._earlier is None:
+                self._earlier = set(self._accepted)
+            for collector in self._collectors.values():
+                collector.hand_back()
         self._was_called.set()  # an earlier probe waits no longer
         if question == "when called" and not self._meter.load:
             self._was_called.clear()
             await self._was_called.wait()
         reading = self._meter.read(os.getpid())
         began_at, longest = min(list(self._running.values()), default=(reading.at_ns, ""))
-        return msgspec.structs.replace(reading, longest_ns=reading.at_ns - began_at, longest=longest)
+        earlier = len(self._accepted.intersection(self._earlier or ()))
+        return msgspec.structs.replace(reading, longest_ns=reading.at_ns - began_at, longest=longest, earlier=earlier)
 
 
 def _unwrap(result: Result) -> Any:
@@ -117,28 +167,54 @@ class _Collector:
     def __init__(self, method: BatchedMethod, run: Callable[[list[Item]], Awaitable[list[Result]]]) -> None:
         self.method = method
         self._run = run
-        self._waiting: list[tuple[float, Item, asyncio.Future[Result]]] = []  # with the time of their arrival
+        self._waiting: list[_Waiting] = []
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def answer(self, item: Item) -> Any:
+    async def answer(self, item: Item, is_alone: bool, is_refused: Callable[[], bool]) -> Any:
+        if is_refused():
+            return HandedBack()
         result: asyncio.Future[Result] = asyncio.Future()
-        self._waiting.append((time.monotonic(), item, result))
+        self._waiting.append(_Waiting(time.monotonic(), item, is_alone, is_refused, result))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run_batches())
-        if len(self._waiting) >= self.method.size:
+        if is_alone or len(self._waiting) >= self.method.size:
             self._is_due.set()
         return _unwrap(await result)
 
+    def hand_back(self) -> None:
+        """Answer the waiting calls that the replica refuses by now."""
+        for call in self._waiting:
+            if call.is_refused():
+                call.result.set_result(Result(HandedBack()))
+        self._waiting = [call for call in self._waiting if not call.result.done()]
+
     async def _run_batches(self) -> None:
-        size, loop = self.method.size, asyncio.get_running_loop()
         while self._waiting:
-            if len(self._waiting) < size:
-                self._is_due.clear()
-                timer = loop.call_later(self._waiting[0][0] + self.method.wait_s - time.monotonic(), self._is_due.set)
-                await self._is_due.wait()
-                timer.cancel()
-            batch, self._waiting = self._waiting[:size], self._waiting[size:]
-            for (_, _, future), result in zip(batch, await self._run([item for _, item, _ in batch]), strict=True):
-                future.set_result(result)
+            batch = self._take_due()
+            if not batch:
+                await self._wait_until_due()
+                continue
+            for call, result in zip(batch, await self._run([call.item for call in batch]), strict=True):
+                call.result.set_result(result)
             await asyncio.sleep(0)  # other calls get a turn, even if the method never awaits
+
+    def _take_due(self) -> list[_Waiting]:
+        for index, call in enumerate(self._waiting):
+            if call.is_alone:
+                return [self._waiting.pop(index)]
+        size = self.method.size
+        if len(self._waiting) < size and self._left_s() > 0:
+            return []
+        batch = self._waiting[:size]
+        del self._waiting[:size]
+        return batch
+
+    def _left_s(self) -> float:
+        return self._waiting[0].arrived_at + self.method.wait_s - time.monotonic()
+
+    async def _wait_until_due(self) -> None:
+        self._is_due.clear()
+        timer = asyncio.get_running_loop().call_later(self._left_s(), self._is_due.set)
+        await self._is_due.wait()
+        timer.cancel()

@@ -1,7 +1,7 @@
 """The `ServiceBackend` for Ray. Replicas are `ray_replica` actors, and their records are in the client's store.
 
 Ray does not tell whether a call had begun when its actor died, so every call that was sent counts as begun. A caller
-sees only its own calls in a replica's load.
+sees only its own calls in a replica's load, and cannot recall one that waits in a busy replica.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from zcluster.adapters.ray_actors.channel import CallFuture, Channel, callbacks
 from zcluster.adapters.ray_actors.host import Identity, Method
 from zcluster.adapters.ray_replica import HandedBack, RayReplica
 from zcluster.adapters.results import ResultFuture, input_error
+from zcluster.services import backend as backends
 from zcluster.services.backend import Blueprint, Question, Reading
 from zcluster.services.routing import RoutedCall, Target
 from zcluster.tasks.client.inputs import Ending, Inputs
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 LINGER_S: Final = 2.0
 """A drained replica stays this long, to send its last answers and to hand back the calls that were on their way."""
-_METHODS: Final = ("call", "probe")
+_METHODS: Final = ("call", "call_alone", "probe")
 
 
 class RayServices(NamedTuple):
@@ -82,7 +83,7 @@ class RayTransport:
         self.lock = threading.RLock()
 
     def new_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RayServiceCall:
-        return RayServiceCall(method, pack(RAY, Method("call"), (method, args, kwargs), {}))
+        return RayServiceCall(method, pack(RAY, Method("call"), (method, args, kwargs, backends.program), {}))
 
     def open_gauge(self, address: str) -> RayGauge:
         return RayGauge(address)
@@ -113,7 +114,11 @@ class RayServiceCall(ResultFuture[Any], ActorFuture[Any], RoutedCall):
     def send(self, target: Target) -> None:
         assert isinstance(target.gauge, RayGauge)
         assert self._packed is not None
-        attempt = target.gauge.channel.call_packed(self._packed, 0)
+        packed = self._packed
+        if self.retried:
+            function = pack(RAY, Method("call_alone"), (), {}).pickled.function
+            packed = packed._replace(pickled=packed.pickled._replace(function=function))
+        attempt = target.gauge.channel.call_packed(packed, 0)
         attempt.add_done_callback(partial(callbacks().call, self._on_answer))
 
     def _on_answer(self, attempt: CallFuture[Any]) -> None:
@@ -172,8 +177,9 @@ class RayLauncher:
         self._actors = actors
         self._blueprint = blueprint
 
-    def launch(self) -> RayReplicaRef:
-        return RayReplicaRef(self._actors, self._actors.create(RayReplica, (self._blueprint,), {}, DEFAULT, _METHODS))
+    def launch(self, number: int) -> RayReplicaRef:
+        blueprint = self._blueprint._replace(number=number)
+        return RayReplicaRef(self._actors, self._actors.create(RayReplica, (blueprint,), {}, DEFAULT, _METHODS))
 
     def close(self) -> None:
         pass

@@ -7,14 +7,14 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
                 |  '--reports--> calls that wait --watches-->   |
                 '--------------- calls ---------> replica <-----'
 
-    definition, batching    the decorators, and running a batch
-    handle, routing         the caller's side
-    keeper, scaling         the deployment's side; `publishing` writes its records
+    definition, batching    the decorators, and running a batch, whose result `splitting` reads
+    handle, routing         the caller's side; `rebalancing` chooses the calls that move
+    keeper, scaling         the deployment's side; `publishing` writes its records, and `release` ends old code
     records, overview       the store's keys, and their summary for `status`
-    backend                 the interface that a cluster and Ray implement
+    backend                 the interface that a cluster and Ray implement; `threads` limits a replica's threads
     cluster, replica, gauge that interface for a cluster; Ray's is `adapters.ray_services`
 
 Guarantees:
   * A call begins at most once, unless `retries` asks for more. Calls have no order.
-  * A replica that drains hands new calls back, and one that dies fails only the calls that it had begun.
+  * A replica that drains hands back the calls that it has not begun. One that dies fails only those that it had.
 """

@@ -14,6 +14,7 @@ from zcluster.apps.parts import declaration_of, declared
 from zcluster.base.histogram import Histogram
 from zcluster.errors import Conflict
 from zcluster.services.records import LATENCY_MS, Counts
+from zcluster.services.threads import limit_threads
 
 if TYPE_CHECKING:
     from zcluster.apps.parts import Host
@@ -22,9 +23,14 @@ if TYPE_CHECKING:
 
 program = ""
 """In a replica: `ServiceRecord.program` of its keeper."""
+_number: int | None = None
 
-Question = Literal["now", "when called", "drain"]
-"""When a replica answers a probe: at once; once it has a call; or at once, handing back all later calls."""
+Question = Literal["now", "when called", "retire", "drain"]
+"""A replica answers a probe at once, except that "when called" waits for a call.
+
+From "drain" on, the replica hands back all calls that have not begun. From "retire" on it does the same, except with
+the calls of its own release's replicas.
+"""
 PROBE: Final = "__probe__"
 
 
@@ -37,6 +43,7 @@ class Reading(msgspec.Struct, frozen=True):
         load_ns: the sum of the times that all calls have spent in it, so its growth gives the mean load.
         longest_ns: for how long its oldest running call has run, generators aside; `longest` is that call's method.
         is_leaving: its worker is stopping, so it takes no new calls and will exit.
+        earlier: the part of `load` that it had accepted before it retired or began to drain.
     """
 
     pid: int
@@ -47,6 +54,7 @@ class Reading(msgspec.Struct, frozen=True):
     longest_ns: int = 0
     longest: str = ""
     is_leaving: bool = False
+    earlier: int = 0
 
 
 class Meter:
@@ -80,6 +88,8 @@ class Blueprint(NamedTuple):
     Attributes:
         cls: None in a fork of the deployed program, which finds the class by `name`.
         set_up, grace_s: see `Host`.
+        max_ongoing, threads: the options of `service`; 0 means no limit.
+        number: for `replica_number`.
     """
 
     name: str
@@ -87,12 +97,20 @@ class Blueprint(NamedTuple):
     program: str
     set_up: Callable[[], None]
     grace_s: float
+    max_ongoing: int = 0
+    threads: int = 0
+    number: int = 0
 
     def load(self) -> type:
         """Set this process up, and return the class. Raises: the error of the user's code; Conflict."""
-        global program
+        global program, _number
         program = self.program
+        _number = self.number
+        if self.threads:
+            limit_threads(self.threads)
         self.set_up()
+        if self.threads:  # a second import of the module may have chosen another number
+            limit_threads(self.threads)
         if self.cls is not None:
             return self.cls
         for target in list(declared):
@@ -100,6 +118,22 @@ class Blueprint(NamedTuple):
             if isinstance(target, type) and declaration is not None and declaration.name == self.name:
                 return target
         raise Conflict(f"the module on disk no longer has the service {self.name}; deploy it again")
+
+
+def replica_number() -> int:
+    """Return the number of the replica in which this code runs, for example to choose a GPU.
+
+    The replicas of a service have different numbers, from 0 to one less than the most that it may have. A replacement
+    gets the number of the replica that it replaces. During a deploy, the old and the new replicas count separately.
+
+    Raises: Conflict, outside a replica.
+    """
+    if _number is None:
+        raise Conflict(
+            "replica_number() works only in a replica of a service. Call it in the constructor, not at import. "
+            "To construct the class directly, as in a unit test, give the constructor a parameter that replaces it"
+        )
+    return _number
 
 
 class ReplicaRef(Protocol):
@@ -118,8 +152,8 @@ class ReplicaRef(Protocol):
 class Launcher(Protocol):
     """Starts the replicas of one keeper. They die with its program."""
 
-    def launch(self) -> ReplicaRef:
-        """Start a replica without waiting for its constructor. Raises: Error."""
+    def launch(self, number: int) -> ReplicaRef:
+        """Start the replica with this number, without waiting for its constructor. Raises: Error."""
 
     def close(self) -> None: ...
 

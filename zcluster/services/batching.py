@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence, Sized
-from collections.abc import Set as AbstractSet
+import logging
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import wraps
-from typing import Any, NamedTuple, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, TypeVar, cast, overload
 
 from zcluster.actors.handle import BATCHED
 from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer
+from zcluster.services import splitting
 from zcluster.tasks.interrupt import Interrupted
+from zcluster.text.formatting import plural
+
+LOGGER: Final = logging.getLogger("zcluster.services")
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -34,6 +38,20 @@ class Result(NamedTuple):
     error: BaseException | None = None
 
 
+class Batch(NamedTuple):
+    """The calls that are run together.
+
+    Attributes:
+        items: for the first attempt, which may change them.
+        original: returns the item with this index as its caller has sent it. It is asked at most once for each.
+        answer: takes the outcome of the item with this index, before the method is called again.
+    """
+
+    items: Sequence[Item]
+    original: Callable[[int], Item]
+    answer: Callable[[int, Result], None]
+
+
 @overload
 def batched(method: F, /) -> F: ...
 @overload
@@ -42,7 +60,7 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
     """Let a method of a service answer several calls at once. Called directly, the method takes lists.
 
     A caller passes one item and gets one result. The method gets a list for each of its parameters, and returns a
-    sequence of as many results. If it raises, each item is tried alone.
+    sequence of as many results, in the same order. If it raises, each item is tried alone.
 
     Args:
         size: the most calls in a batch.
@@ -106,6 +124,8 @@ class BatchedMethod:
         parameters = self._signature.parameters.values()
         self._keywords = [one.name for one in parameters if one.kind is one.KEYWORD_ONLY]
         self._positional = len(parameters) - len(self._keywords)
+        self._returns_tuple_of_results = False
+        self._has_warned = False
 
     def item(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Item:
         """Match the arguments of one call to the parameters. Raises: TypeError."""
@@ -118,70 +138,97 @@ class BatchedMethod:
         bound.apply_defaults()
         return tuple(bound.arguments.values())
 
-    def run(self, items: Sequence[Item]) -> list[Result]:
-        """Return the outcome of each item. Raises: Interrupted."""
-        attempts, outcome = self._attempts(items), None
-        while not isinstance(step := attempts.send(outcome), list):  # type: ignore[arg-type]
-            try:
-                outcome = Result(self._call(step))
-            except Interrupted:
-                raise
-            except BaseException as error:
-                outcome = Result(error=error)
-        return step
+    def run(self, batch: Batch) -> None:
+        """Answer each item of a batch. Raises: Interrupted."""
+        attempts = self._attempts(batch)
+        items = next(attempts)
+        while items:
+            items = attempts.send(self._try(items))
 
-    async def run_async(self, items: Sequence[Item]) -> list[Result]:
+    async def run_async(self, batch: Batch) -> None:
         """Like `run`, for a method that may be async."""
-        attempts, outcome = self._attempts(items), None
-        while not isinstance(step := attempts.send(outcome), list):  # type: ignore[arg-type]
-            try:
-                value = self._call(step)
-                outcome = Result(await value if inspect.isawaitable(value) else value)
-            except (Interrupted, GeneratorExit):
-                raise
-            except BaseException as error:
-                if _is_cancelling():
-                    raise
-                outcome = Result(error=error)
-        return step
+        attempts = self._attempts(batch)
+        items = next(attempts)
+        while items:
+            items = attempts.send(await self._try_async(items))
 
-    def _attempts(self, items: Sequence[Item]) -> Generator[tuple[Item, ...] | list[Result], Result, None]:
-        """Yield each batch to try, as a tuple, and receive its outcome. At last, yield the list of the results."""
-        if not items:
-            yield []
-        outcome = yield tuple(items)
-        if outcome.error is None or len(items) == 1:
-            yield self._split(outcome, len(items))
+    def _try(self, items: Sequence[Item]) -> Result:
+        try:
+            return Result(self._call(items))
+        except Interrupted:
+            raise
+        except BaseException as error:
+            return Result(error=error)
+
+    async def _try_async(self, items: Sequence[Item]) -> Result:
+        try:
+            value = self._call(items)
+            if inspect.isawaitable(value):
+                value = await value
+            return Result(value)
+        except (Interrupted, GeneratorExit):
+            raise
+        except BaseException as error:
+            if _is_cancelling():
+                raise
+            return Result(error=error)
+
+    def _attempts(self, batch: Batch) -> Generator[Sequence[Item], Result, None]:
+        """Yield the items of each call of the method, and receive its outcome. At the end, yield no items."""
+        count = len(batch.items)
+        outcome = yield batch.items
+        if count == 1 or (outcome.error is None and not self._is_ambiguous(outcome.value, count)):
+            for index, result in enumerate(self._split(outcome, count)):
+                batch.answer(index, result)
+            yield ()
         del outcome  # its traceback holds the memory of the failed attempt, such as a GPU's
-        results = []
-        for item in items:
-            results += self._split((yield (item,)), 1)
-        yield results
+        for index in range(count):
+            try:
+                item = batch.original(index)
+            except Exception as error:
+                batch.answer(index, Result(error=error))
+            else:
+                batch.answer(index, self._split((yield [item]), 1)[0])
+        yield ()
 
     def _call(self, items: Sequence[Item]) -> Any:
         columns = [list(column) for column in zip(*items, strict=True)]
         keywords = dict(zip(self._keywords, columns[self._positional :], strict=True))
         return self._method(*columns[: self._positional], **keywords)
 
+    def _is_ambiguous(self, returned: Any, count: int) -> bool:
+        """Return whether a result has two readings, which agree only in a batch of one."""
+        if splitting.may_be_columns(returned, count):
+            return not self._returns_tuple_of_results
+        if not splitting.has_shuffled_index(returned, count):
+            return False
+        if not self._has_warned:
+            self._has_warned = True
+            LOGGER.warning(
+                "%s() returned a pandas object whose index and whose order assign the rows to different items, so "
+                "each item of such a batch is run again alone. Return .reset_index(drop=True) if the order is right, "
+                "or .sort_index() if the index is",
+                self._name,
+            )
+        return True
+
     def _split(self, outcome: Result, count: int) -> list[Result]:
         """Return the outcome of each item, given that of the method."""
         if outcome.error is not None:
             return [outcome]
-        returned, error = outcome.value, None
-        try:
-            if not isinstance(returned, Sized) or isinstance(returned, Mapping | AbstractSet | str | bytes):
-                raise TypeError
-            values = [returned[index] for index in range(len(returned))]  # type: ignore[index]
-        except Exception:
-            error = f"an object of type {type(returned).__name__}"
-        else:
-            if len(values) == count:
-                return [Result(value) for value in values]
-            error = f"{len(values)} result{'' if len(values) == 1 else 's'}"
-        message = (
-            f"{self._name}() returned {error} for a batch of {count}; "
-            "a batched method must return a list with one result for each item, in their order"
-        )
+        returned = outcome.value
+        values = splitting.by_position(returned)
+        if values is not None and len(values) == count:
+            if count == 1 and isinstance(returned, tuple):  # the number of columns would not follow the batch's size
+                self._returns_tuple_of_results = True
+            return [Result(value) for value in values]
+        advice = "a batched method must return a list with one result for each item, in their order"
+        found = f"an object of type {type(returned).__name__}"
+        if values is not None:
+            found = plural(len(values), "result")
+        if isinstance(returned, tuple):
+            advice += ". If the tuple holds columns, return list(zip(*columns))"
+        message = f"{self._name}() returned {found} for a batch of {count}; {advice}"
         return [Result(error=InvalidInput(message)) for _ in range(count)]
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zcluster.actors import control
 from zcluster.actors.cluster import ClusterRef
 from zcluster.actors.future import CallFuture
-from zcluster.actors.link import Link, process_links
+from zcluster.actors.link import Link, Links, process_links
 from zcluster.actors.pickling import Arguments, dump_arguments
 from zcluster.base.types import SECOND
 from zcluster.client.shield import shielded
@@ -57,10 +57,21 @@ class ClusterServices(NamedTuple):
 
 # -- calling ----------------------------------------------------------------------------------------------------------
 class Lobby(Link):
-    """The link of the calls that no replica has: they wait for their inputs, or in their route. It sends nothing."""
+    """The link of the calls that no replica has: they wait for their inputs, or in their route. It sends nothing.
+
+    Attributes:
+        recalled: the calls that may come back here. An exiting program waits for them, or they would be lost.
+    """
+
+    def __init__(self, links: Links, spec: ClusterSpec, actor_id: str) -> None:
+        super().__init__(links, spec, actor_id)
+        self.recalled: set[ServiceCall] = set()
 
     def _send_ready(self) -> None:
         pass
+
+    def is_flushed(self) -> bool:
+        return super().is_flushed() and all(call.has_started for call in list(self.recalled))
 
 
 class ReplicaGauge(GaugeFile):
@@ -80,7 +91,9 @@ class ClusterTransport:
         self.lock = self.links.channel.lock
         self.pid = os.getpid()
         with self.lock:
-            self.lobby = self.links.link_to(load_spec(directory), _LOBBY, Lobby)
+            lobby = self.links.link_to(load_spec(directory), _LOBBY, Lobby)
+        assert isinstance(lobby, Lobby)
+        self.lobby = lobby
 
     def new_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ServiceCall:
         return ServiceCall(self, method, dump_arguments(method, args, kwargs))
@@ -136,8 +149,24 @@ class ServiceCall(CallFuture[Any], RoutedCall):
     def send(self, target: Target) -> None:
         assert isinstance(target.gauge, ReplicaGauge)
         self._gauge, self._kept = target.gauge, self.arguments
+        self.is_alone = self.retried > 0
         del self.link.unsent[self.number]
         self._transport.links.link_to(self._gauge.spec, target.address).add(self)
+
+    def is_queued(self) -> bool:
+        return self._gauge.can_recall and not self._has_begun()
+
+    def _has_begun(self) -> bool:
+        return self.has_started or self._gauge.has_begun(gauge.mark_of(self._transport.pid, self.number))
+
+    def recall(self) -> bool:
+        was_asked = self.link.recall(self)
+        if was_asked:
+            self._transport.lobby.recalled.add(self)
+        return was_asked
+
+    def _describe(self) -> str:
+        return f"the call of {self.method}() on the service {self.route.name}"
 
     def refuse(self, error: BaseException) -> None:
         self.link._fail([self], error)
@@ -155,8 +184,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
 
     def settle_error(self, error: BaseException) -> None:
         if self.target is not None and isinstance(error, ActorDied | Timeout):
-            has_begun = self.has_started or self._gauge.has_begun(gauge.mark_of(self._transport.pid, self.number))
-            if self._send_again(has_begun, error):
+            if self._send_again(self._has_begun(), error):
                 return
             error = self.route.death(self, error)
         super().settle_error(error)
@@ -164,6 +192,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
     def _send_again(self, has_begun: bool, error: BaseException | None = None) -> bool:
         """Give the call back to its route. Return False if it must fail instead."""
         assert self._kept is not None
+        self._transport.lobby.recalled.discard(self)
         if not self.route.take_back(self, has_begun, error):
             return False
         if self._is_withdrawn and not has_begun:
@@ -177,6 +206,8 @@ class ServiceCall(CallFuture[Any], RoutedCall):
     def _finish(self, state: str, has_failed: bool) -> None:
         """Leave the route. If the result is a generator, the replica's gauge goes on counting it as load."""
         self._kept = None
+        if self.is_recalled:
+            self._transport.lobby.recalled.discard(self)
         self.route.release(self)
         super()._finish(state, has_failed)
 
@@ -205,11 +236,13 @@ class ClusterLauncher:
         self._blueprint = blueprint
         self._program = program
 
-    def launch(self) -> ClusterReplica:
+    def launch(self, number: int) -> ClusterReplica:
         from zcluster.actors import lifetime  # callers need neither
         from zcluster.services.replica import run_replica
 
-        spec, entry = self._tasks.spec, lifetime.Entry(self._program, run_replica, (self._blueprint,), {})
+        spec = self._tasks.spec
+        blueprint = self._blueprint._replace(number=number)
+        entry = lifetime.Entry(self._program, run_replica, (blueprint,), {}, blueprint.name)
         options = Options(extra=((GRACE, int(self._blueprint.grace_s * SECOND)),))
         record, ownership = lifetime.launch(self._tasks, self._cls, entry, options, ())
         actor = ClusterRef(spec.directory, record.id, "", record.class_name, (), 0)

@@ -34,6 +34,8 @@ class Service(Declaration):
     scaling: Scaling
     start_timeout_s: float
     timeout_s: float  # 0: no limit
+    max_ongoing: int  # 0: no limit
+    threads: int  # 0: no limit
 
     def part(self, target: Callable[..., object], host: Host) -> Part:
         from zcluster.services.keeper import Keeper  # callers that import the class need no keeper
@@ -52,6 +54,8 @@ def service(
     retries: int = 0,
     balance: Balance = "least_loaded",
     max_calls: int = 10_000,
+    max_ongoing: int | None = None,
+    threads: int | None = None,
     calls_per_replica: int | None = None,
     idle: Duration = 30,
     timeout: Duration | None = None,
@@ -66,6 +70,8 @@ def service(
     retries: int = 0,
     balance: Balance = "least_loaded",
     max_calls: int = 10_000,
+    max_ongoing: int | None = None,
+    threads: int | None = None,
     calls_per_replica: int | None = None,
     idle: Duration = 30,
     timeout: Duration | None = None,
@@ -81,8 +87,11 @@ def service(
         retries: how often a call is sent again after its replica has died during it.
         balance: how a call's replica is chosen; one of the router's policies.
         max_calls: a call fails with Busy while the service has so many unanswered calls.
+        max_ongoing: the most calls that a replica has begun and not finished, including generators and the items of
+            batches. Further calls wait for any replica.
+        threads: the most threads that OpenMP, BLAS and PyTorch use in a replica.
         calls_per_replica: in a range, the unanswered calls that justify one replica. By default the largest batch
-            size, 10 for a class with async methods, or else 1.
+            size, 10 for a class with async methods, or else 1; but at most `max_ongoing`.
         idle: in a range, how long a replica stays after the load has last needed it.
         timeout: a replica in which a call has run this long is replaced.
         start_timeout: a constructor that takes this long counts as failed.
@@ -93,11 +102,12 @@ def service(
         _check_class(cls)
         if balance not in BALANCERS:
             raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, not {balance!r}")
-        windows = {method: _window(getattr(cls, method)) for method in public_methods(cls)}
+        ongoing_max = _checked_max_ongoing(cls, max_ongoing)
+        windows = {method: _window(getattr(cls, method), ongoing_max) for method in public_methods(cls)}
         interface = Interface(
             windows, checked_integer("retries", retries, 0), balance, checked_integer("max_calls", max_calls, 1)
         )
-        per_replica = _usual_load(cls) if calls_per_replica is None else calls_per_replica
+        per_replica = _usual_load(cls, ongoing_max) if calls_per_replica is None else calls_per_replica
         scaling = Scaling(
             *_checked_range(replicas),
             checked_integer("calls_per_replica", per_replica, 1),
@@ -109,6 +119,8 @@ def service(
             scaling,
             checked_limit("start_timeout", start_timeout) / SECOND,
             checked_limit("timeout", timeout) / SECOND,
+            ongoing_max,
+            0 if threads is None else checked_integer("threads", threads, 1),
         )
         return declare(cls, declaration)
 
@@ -152,14 +164,39 @@ def _checked_range(replicas: object) -> tuple[int, int]:
     return fewest, checked_integer("the most replicas", replicas[1], max(1, fewest))
 
 
-def _window(method: Callable[..., object]) -> int:
-    if (batching := batching_of(method)) is not None:
+def _checked_max_ongoing(cls: type, max_ongoing: object) -> int:
+    if max_ongoing is None:
+        return 0
+    limit = checked_integer("max_ongoing", max_ongoing, 1)
+    size = _largest_batch(cls)
+    if size > limit:
+        raise InvalidInput(
+            f"{cls.__name__} has batches of {size} calls, which could never fill with max_ongoing={limit}. "
+            f"Each item counts as a call, so set max_ongoing to at least {size}, or lower the size"
+        )
+    return limit
+
+
+def _window(method: Callable[..., object], max_ongoing: int) -> int:
+    """Return the method's entry in `Interface.windows`."""
+    batching = batching_of(method)
+    if batching is not None:
         return PLAIN_WINDOW * batching.size
-    return 0 if any(map(inspect.iscoroutinefunction, (method, inspect.unwrap(method)))) else PLAIN_WINDOW
+    if inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method)):
+        return PLAIN_WINDOW * max_ongoing
+    return PLAIN_WINDOW
 
 
-def _usual_load(cls: type) -> int:
-    functions = [getattr(cls, name) for name in method_names(cls)]
-    if sizes := [batching.size for batching in map(batching_of, functions) if batching is not None]:
-        return max(sizes)
-    return ASYNC_CALLS_PER_REPLICA if has_async_methods(cls) else 1
+def _largest_batch(cls: type) -> int:
+    """Return the largest size among the batched methods, or 0 if there are none."""
+    batchings = [batching_of(getattr(cls, name)) for name in public_methods(cls)]
+    return max((batching.size for batching in batchings if batching is not None), default=0)
+
+
+def _usual_load(cls: type, max_ongoing: int) -> int:
+    size = _largest_batch(cls)
+    if size:
+        return size
+    if has_async_methods(cls):
+        return min(ASYNC_CALLS_PER_REPLICA, max_ongoing or ASYNC_CALLS_PER_REPLICA)
+    return 1

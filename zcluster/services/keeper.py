@@ -3,6 +3,8 @@
     launched --its constructor returns--> ready --no longer needed--> draining --no call is left--> ended
         '------------------- it dies: another is launched -----------------------'
 
+After a deploy or an undeploy, the ready replicas first retire, and serve only their own release; see `release`.
+
 One thread does everything, in steps: read the replicas' probes, decide on their number, launch and drain, publish. It
 sleeps while the service has no calls. A second thread follows the callers' reports of waiting calls.
 """
@@ -17,6 +19,7 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
 
+from zcluster.actors.hosting.records import replica_label
 from zcluster.apps.parts import Host, Part
 from zcluster.base.backoff import backoff
 from zcluster.base.types import SECOND
@@ -27,6 +30,7 @@ from zcluster.services import records
 from zcluster.services.backend import Blueprint, Launcher, Question, Reading, ReplicaRef
 from zcluster.services.publishing import Publisher
 from zcluster.services.records import Counts, ServiceFigures, ServiceRecord
+from zcluster.services.release import UNUSED, Usage, release_of
 from zcluster.services.scaling import Scaler
 from zcluster.tasks.shipping.payload import RemoteTraceback
 
@@ -48,28 +52,34 @@ SERIES: Final = 3
 """So many deaths in a series are a problem."""
 PAUSE_S: Final = 0.1
 PAUSE_S_MAX: Final = 10.0
+RETIRED_PAUSE_S: Final = 1.0
 
 LOGGER: Final = logging.getLogger("zcluster.services")
-_PROGRAM: Final = os.urandom(6).hex()
 
 
 class _Replica:
     """A replica that has not been ended.
 
     Attributes:
+        number: for `replica_number`.
         reading: its latest; None until the constructor has returned.
         mean_load: between its last two readings.
     """
 
-    def __init__(self, reference: ReplicaRef, now: float) -> None:
+    def __init__(self, reference: ReplicaRef, number: int, now: float) -> None:
         self.reference = reference
+        self.number = number
         self.state: Literal["launched", "ready", "draining"] = "launched"
         self.since = self.asked_at = now
         self.question: Question = "now"
         self.probe: Future[Reading] | None = None
         self.reading: Reading | None = None
         self.mean_load = 0.0
-        self.is_closed = False  # it has confirmed that it takes no new calls
+        self.is_closed = False  # it has confirmed that it begins no more calls from outside its release
+
+    @property
+    def load(self) -> int:
+        return 0 if self.reading is None else self.reading.load
 
 
 class Keeper(Part):
@@ -80,7 +90,12 @@ class Keeper(Part):
         self._service = service
         self._host = host
         self._id = os.urandom(6).hex()
-        blueprint = Blueprint(service.name, cls if host.program is None else None, _PROGRAM, host.set_up, host.grace_s)
+        self._release = release_of(host.application_id)
+        self._release.report(service.name, None)
+        shipped = cls if host.program is None else None
+        blueprint = Blueprint(
+            service.name, shipped, host.application_id, host.set_up, host.grace_s, service.max_ongoing, service.threads
+        )
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()
         self._publisher = Publisher(host.client.kv, self._id, self._wake.set)
@@ -89,8 +104,9 @@ class Keeper(Part):
         self._endings: list[threading.Thread] = []
         self._is_trial = True
         self._is_draining = self._is_stopped = False
+        self._is_finished = False  # it is draining, and its release needs it no longer
         self._has_drained = threading.Event()
-        self._waiting = 0  # calls, as the callers report them
+        self._reports: dict[str, int] = {}  # of waiting calls, by the end of their keys
         self._counts = Counts()  # of the replicas that have ended
         self._restarts = 0
         self._failures = 0  # in a row
@@ -127,10 +143,8 @@ class Keeper(Part):
             self._step()
             if self._publisher.has_record and (self._in_state("ready") or not self._in_state("launched")):
                 self.serving.set()
-            if self._is_draining and all(replica.is_closed for replica in self._replicas):
-                self._has_drained.set()
-                if not self._replicas:
-                    return
+            if self._is_finished and not self._replicas:
+                return
             self._wake.wait(STEP_S if self._is_active() else IDLE_STEP_S)
 
     def drain(self) -> None:
@@ -145,6 +159,7 @@ class Keeper(Part):
     def close(self) -> None:
         self._is_stopped = True
         self._has_drained.set()
+        self._release.report(self._service.name, UNUSED)
         for replica in list(self._replicas):
             self._end(replica, "its program was stopped")
         self._publisher.close()
@@ -162,9 +177,34 @@ class Keeper(Part):
             if self._in_state("launched"):
                 self._scaler.restart_idle_time(now)
             self._scaler.observe(self._waiting + sum(replica.mean_load for replica in self._in_state("ready")), now)
-        self._resize(0 if self._is_draining else self._scaler.count, now)
+        self._resize(self._count_while_retired(now) if self._is_draining else self._scaler.count, now)
         self._send_probes(now)
         self._publish(now)
+
+    def _count_while_retired(self, now: float) -> int:
+        """Report the usage to the release, and return the number of replicas that its running calls may need."""
+        started = [replica for replica in self._replicas if replica.reading is not None]
+        ready = self._in_state("ready")
+        if not all(replica.is_closed for replica in started):
+            return len(ready)
+        self._has_drained.set()
+        calls = self._waiting + sum(replica.load for replica in started)
+        earlier = sum(replica.reading.earlier for replica in started if replica.reading is not None)
+        self._release.report(self._service.name, Usage(calls, earlier))
+        self._is_finished = self._release.is_finished(now)
+        if self._is_finished:
+            return 0
+        if not ready:
+            return min(1, self._waiting)
+        busy = [replica for replica in ready if replica.load]
+        self._replicas.sort(key=lambda replica: not replica.load)  # `_resize` drains the last ones
+        return min(len(ready), len(busy) + 1)
+
+    @property
+    def _waiting(self) -> int:
+        """The calls that wait in their callers for this keeper's replicas."""
+        program = self._host.application_id if self._is_draining else ""
+        return sum(count for key, count in self._reports.items() if key.rpartition("/")[0] == program)
 
     def _in_state(self, state: str) -> list[_Replica]:
         return [replica for replica in self._replicas if replica.state == state]
@@ -173,20 +213,22 @@ class Keeper(Part):
         """Return whether the next step must come soon, even if nothing wakes the thread."""
         is_settled = len(self._replicas) == self._scaler.count == self._service.scaling.fewest
         is_quiet = all(replica.probe is not None and replica.question == "when called" for replica in self._replicas)
-        return not (is_settled and is_quiet and self._publisher.is_current and not self._waiting)
+        return self._is_draining or not (is_settled and is_quiet and self._publisher.is_current and not self._waiting)
 
     def _send_probes(self, now: float) -> None:
         asked = []
         for replica in self._replicas:
             if replica.state == "draining" and replica.question != "drain":
                 replica.probe, replica.question = None, "drain"
+            elif replica.state == "ready" and self._is_draining and replica.question != "retire":
+                replica.probe, replica.question = None, "retire"
             elif replica.probe is not None and replica.question == "when called":
                 if now < replica.asked_at + IDLE_STEP_S:
                     continue
                 replica.question = "now"  # a frozen process is as silent as an idle one
             elif replica.probe is not None or (replica.reading is not None and now < replica.asked_at + STEP_S):
                 continue
-            elif replica.state == "ready":
+            elif replica.state == "ready" and not self._is_draining:
                 replica.question = "now" if replica.mean_load or self._failures else "when called"
             replica.asked_at, replica.probe = now, replica.reference.probe(replica.question)
             replica.probe.add_done_callback(lambda _: self._wake.set())
@@ -205,7 +247,7 @@ class Keeper(Part):
                 elif replica.reading is not None and replica.reading.is_leaving:
                     self._end(replica, "its worker was stopped")
                 else:
-                    self._on_failure(replica, *_explain(error))
+                    self._on_failure(replica, *_explain(error, self._service.name))
             elif replica.state == "launched" and 0 < limit_s < now - replica.since:
                 self._on_failure(replica, f"its constructor has not returned within start_timeout={limit_s:g} s")
             elif replica.state != "launched" and 0 < self._service.timeout_s < self._silence_s(replica, now):
@@ -231,9 +273,9 @@ class Keeper(Part):
         if reading.is_leaving and replica.state == "ready":  # its successor starts while it finishes its calls
             replica.state = "draining"
             self._restarts += 1
-        replica.is_closed = replica.question == "drain"
+        replica.is_closed = replica.question in ("retire", "drain")
         limit_s = self._service.timeout_s
-        if replica.is_closed and not reading.load:
+        if replica.question == "drain" and not reading.load:
             self._end(replica, "it was no longer needed")
         elif 0 < limit_s < reading.longest_ns / SECOND:
             self._on_failure(replica, f"a call of {reading.longest}() has run for more than timeout={limit_s:g} s")
@@ -243,6 +285,7 @@ class Keeper(Part):
         if replica is not None:
             self._end(replica, reason)
         if self._is_stopped or self._is_draining:
+            self._launch_at = time.monotonic() + RETIRED_PAUSE_S
             return
         self._restarts += 1
         self._failures += 1
@@ -251,7 +294,7 @@ class Keeper(Part):
         pause_s = backoff(PAUSE_S, self._failures - 2, PAUSE_S_MAX) if self._failures > 1 else 0.0
         self._launch_at = time.monotonic() + pause_s
         if not self._is_trial:
-            text = f"a replica of the service {self._service.name} has failed: {reason}\n{self._failure.traceback}"
+            text = f"{replica_label(self._service.name)} has failed: {reason}\n{self._failure.traceback}"
             LOGGER.error("%s", text.rstrip())
 
     def _resize(self, count: int, now: float) -> None:
@@ -263,13 +306,21 @@ class Keeper(Part):
             else:
                 replica.state = "draining"
         for _ in range(count - len(serving) if now >= self._launch_at else 0):
+            number = self._free_number()
             try:
-                self._replicas.append(_Replica(self._launcher.launch(), now))
+                self._replicas.append(_Replica(self._launcher.launch(number), number, now))
             except Closed:
                 raise
             except Error as error:
                 self._on_failure(None, str(error))
                 return
+
+    def _free_number(self) -> int:
+        """Return the lowest number that no replica has, or else that of one which is about to end."""
+        taken = {replica.number for replica in self._replicas if replica.state != "draining"}
+        draining = {replica.number for replica in self._in_state("draining")}
+        free = [number for number in range(self._service.scaling.most) if number not in taken]
+        return min(free, key=lambda number: number in draining)
 
     def _end(self, replica: _Replica, cause: str) -> None:
         def end() -> None:
@@ -291,13 +342,14 @@ class Keeper(Part):
         record = ServiceRecord(
             name=service.name,
             module=self._host.module,
-            program=_PROGRAM,
+            program=self._host.application_id,
             keeper=self._id,
             state="trial" if self._is_trial else "draining" if self._is_draining else "serving",
             rank=0,
             interface=service.interface,
             replicas=tuple(replica.reference.address for replica in ready),
             problem="" if ready else problem,
+            serves_own=self._is_draining and not self._is_finished,
         )
         figures = ServiceFigures(
             keeper=self._id,
@@ -336,14 +388,15 @@ class Keeper(Part):
         prefix = records.waiting_prefix(self._service.name)
         revision = yield from steps.current_revision()
         reports = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)
-        self._waiting = sum(int(count) for count in reports.values() if count.isdigit())
+        self._reports = {key.removeprefix(prefix): int(count) for key, count in reports.items() if count.isdigit()}
         self._wake.set()
         yield steps.Change(prefix, revision, stop=lambda: self._is_stopped, stop_check_s=IDLE_STEP_S)
 
 
-def _explain(error: BaseException) -> tuple[str, str]:
+def _explain(error: BaseException, service: str) -> tuple[str, str]:
     """Return why a replica has died, and the traceback of its constructor if that has raised."""
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, RemoteTraceback):
         cause = cause.__cause__
-    return str(error), "" if cause is None else str(cause)
+    reason = str(error).removeprefix(f"{replica_label(service)} is dead: ")
+    return reason, "" if cause is None else str(cause)

@@ -1,7 +1,8 @@
 """A replica on a cluster: an actor's server that also forms batches, keeps a gauge, and answers its keeper's probes.
 
 The calls of a batched method stay in the server's queue until their batch is full, or the first has waited long enough.
-Other calls pass them meanwhile. Probes are answered on arrival, also while a method runs.
+Other calls pass them meanwhile. While `max_ongoing` calls have begun, only the steps of generators leave the queue.
+Probes and recalls are answered on arrival, also while a method runs.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections import deque
@@ -21,20 +23,23 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from zcluster.actors import server
-from zcluster.actors.connection import PROTOCOL, Hello, Message, Reply, Request
+from zcluster.actors.connection import PROTOCOL, Hello, Message, Recall, Reply, Request
+from zcluster.actors.cycles import Node, Wait, actor_key
 from zcluster.actors.hosting.files import ActorFiles
+from zcluster.actors.hosting.records import replica_label
 from zcluster.actors.pickling import dump_standalone, has_bytecode, load_arguments
 from zcluster.actors.process import become_actor
 from zcluster.actors.server import Caller, IncomingCall, Server
+from zcluster.actors.stacks import Survey
 from zcluster.base.types import SECOND
 from zcluster.config import load_spec
 from zcluster.errors import Conflict
 from zcluster.jobs import event_loop
 from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
-from zcluster.services.batching import BatchedMethod, Item, Result, batched_methods
+from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
-from zcluster.services.gauge import HANDED_BACK, GaugeFile
+from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
 from zcluster.tasks import interrupt
 from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
 from zcluster.tasks.shipping import payload
@@ -47,6 +52,7 @@ if TYPE_CHECKING:
 NOTICE_S: Final = 1.0
 """How long an idle replica whose worker stops waits for a probe, so that its keeper does not count a failure."""
 POLL_S: Final = 0.01
+_HANDED_BACK: Final = Outcome(HANDED_BACK, b"", None)
 
 
 class ReplicaServer(Server):
@@ -67,7 +73,12 @@ class ReplicaServer(Server):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._foreign: dict[Caller, str] = {}  # those with another version of Python
         self._watcher: tuple[Caller, int] | None = None  # a probe that waits for the next call
-        self._is_draining = False
+        self._max_ongoing = blueprint.max_ongoing or sys.maxsize
+        self._is_queue_waiting = False  # no queued call could begin at the last look, and none has arrived since
+        self._is_starting = False  # the event loop runs the first step of a call
+        self._is_retired = False  # it begins only the calls of its own release
+        self._is_draining = False  # it begins none
+        self._earlier: set[IncomingCall] = set()  # those that it had kept when it retired
         self._is_leaving = self._keeper_knows = False  # the worker's signal has come; a probe's answer has said so
         self._grace_s = blueprint.grace_s
         self._files = ActorFiles(Path(startup.directory))
@@ -80,6 +91,9 @@ class ReplicaServer(Server):
 
     # -- receiving and answering, with the channel's lock -------------------------------------------------------------
     def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
+        if type(message) is Recall:
+            self._on_recall(caller.calls.get(message.number))
+            return
         if type(message) is not Request:
             super().on_message(caller, message, buffers)
             if type(message) is Hello and message.protocol == PROTOCOL and message.python != PYTHON:
@@ -88,7 +102,7 @@ class ReplicaServer(Server):
         if message.method == PROBE:
             self._on_probe(caller, message)
             return
-        if self._is_draining:
+        if self._is_retired and self._refuses(message):
             caller.connection.send(Reply(message.number, HANDED_BACK, b"", []))
             return
         if self._monitor.is_asleep:
@@ -96,7 +110,7 @@ class ReplicaServer(Server):
         call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
         self._accepted[call] = call.arrived_at
         self._meter.arrived(call.arrived_at)
-        self._words[0] = self._meter.load
+        self._words[LOAD] = self._meter.load
         if self._watcher is not None:
             self._answer_watcher()
         if caller.refusal:
@@ -108,15 +122,48 @@ class ReplicaServer(Server):
         else:
             self._enqueue(call)
 
+    def _enqueue(self, call: IncomingCall) -> None:
+        self._is_queue_waiting = False
+        self._words[IS_FREE] = 0
+        super()._enqueue(call)
+
+    def _on_recall(self, call: IncomingCall | None) -> None:
+        if call is not None and call in self._queued and call.sender is None:
+            self._reply(call, _HANDED_BACK)
+
+    def _refuses(self, request: Request) -> bool:
+        """Return whether a retired replica hands this call back."""
+        return self._is_draining or not request.is_internal
+
+    def _retire(self) -> None:
+        """Hand back the queued calls that must not begin here. A caller that has exited could not send them again."""
+        for call in list(self._queued):
+            if call.sender is None and self._refuses(call.request) and not call.caller.has_gone:
+                self._reply(call, _HANDED_BACK)
+        if not self._is_retired:
+            self._is_retired = True
+            self._earlier = set(self._accepted)
+        self._look_again()
+
+    def _show_if_free(self) -> None:
+        is_executing = bool(self._running) if self._loop is None else self._is_starting
+        is_busy = is_executing or self._batches or len(self._begun) >= self._max_ongoing
+        self._words[IS_FREE] = not is_busy and (self._is_queue_waiting or not self._queued)
+
     def _send_reply(self, call: IncomingCall, outcome: Outcome) -> None:
         if self._foreign and call.caller in self._foreign and has_bytecode(outcome.data, outcome.buffers):
             outcome = self._wrong_python(call, "outcome")
         arrived_at = self._accepted.pop(call, None)
         if arrived_at is not None:  # before the answer, so that the caller's next call sees the new load
             self._meter.answered(arrived_at, outcome.status == RAISED)
-            self._words[0] = self._meter.load
+            self._words[LOAD] = self._meter.load
+        slot, begun_at = self._begun.pop(call, (0, 0))
+        if begun_at:
+            self._words[PROGRESS] = arrived_at or 0
+            if self._is_queue_waiting:
+                self._look_again()
+        self._show_if_free()
         super()._send_reply(call, outcome)
-        slot, _ = self._begun.pop(call, (0, 0))
         if unsent := call.caller.connection.unsent:
             self._unsent_slots.append((slot, unsent))
         elif slot:
@@ -133,7 +180,9 @@ class ReplicaServer(Server):
 
     def _on_probe(self, caller: Caller, request: Request) -> None:
         (question,), _ = load_arguments(request.data, None)
-        self._is_draining |= question == "drain"
+        if question in ("retire", "drain"):
+            self._is_draining |= question == "drain"
+            self._retire()
         if self._watcher is not None:
             self._answer_watcher()
         self._watcher = caller, request.number
@@ -155,8 +204,14 @@ class ReplicaServer(Server):
         longest_ns, longest = max(running, default=(0, ""))
         load = reading.load + len(self._unsent_slots)
         self._keeper_knows = self._is_leaving
+        self._earlier &= self._accepted.keys()
         reading = msgspec.structs.replace(
-            reading, load=load, longest_ns=longest_ns, longest=longest, is_leaving=self._keeper_knows
+            reading,
+            load=load,
+            longest_ns=longest_ns,
+            longest=longest,
+            is_leaving=self._keeper_knows,
+            earlier=len(self._earlier),
         )
         caller.connection.send(Reply(number, RETURNED, payload.dump(reading, dump_standalone)[0], []))
 
@@ -179,8 +234,7 @@ class ReplicaServer(Server):
         """Hand back queued calls, and give running ones the grace period, unless the keeper ends the replica."""
         began = time.monotonic()
         with self.channel.lock:
-            for call in [call for call in self._queued if call.sender is None]:
-                self._reply(call, Outcome(HANDED_BACK, b"", None))
+            self._retire()
             if self._watcher is not None:
                 self._answer_watcher()
         while (record := self._files.read(self._id)) is not None and record.alive:
@@ -197,44 +251,72 @@ class ReplicaServer(Server):
         super()._construct(construct)
         self._delay_interrupt()
         self._batched = batched_methods(self._instance, self._methods)
+        with self.channel.lock:
+            self._show_if_free()
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
         while True:
             with self.channel.lock:
-                if not self._batched or not self._queued or self._is_closed:
+                has_choice = self._batched or len(self._begun) >= self._max_ongoing
+                if not has_choice or not self._queued or self._is_closed:
                     call = super()._take(wake)
                     if call is not None:
                         self._mark(call)
+                    self._on_taken(call)
                     return call
                 call, wait_s = self._take_due()
+                self._on_taken(call)
                 if call is not None:
                     return call
                 if self._loop is not None:
                     self._wake_later(self._loop, wake, wait_s)
                     return None
-                queued = len(self._queued)
-            self.channel.wait(lambda: len(self._queued) != queued, wait_s)  # noqa: B023
+            self.channel.wait(lambda: not self._is_queue_waiting, wait_s)
+
+    def _on_taken(self, call: IncomingCall | None) -> None:
+        self._is_starting = call is not None
+        self._is_queue_waiting = call is None and bool(self._queued)
+        if call is None:
+            self._show_if_free()
+        else:
+            self._words[IS_FREE] = 0
+
+    def _look_again(self) -> None:
+        """Make the main thread look at a queue in which no call could begin."""
+        if self._is_queue_waiting:
+            self._is_queue_waiting = False
+            self._wake_now()
+            self.channel.kick(recheck=True)
 
     def _take_due(self) -> tuple[IncomingCall | None, float | None]:
         """Begin the first call that can run, with its batch. Otherwise return the time until one can, if any."""
         now, wait_s = time.monotonic_ns(), None
+        room = self._max_ongoing - len(self._begun)
         counts: dict[str, int] = {}
         for call in self._queued:
             name = call.request.method
             method = self._batched.get(name)
+            if (room <= 0 and call.sender is None) or name in self._batches:
+                continue
             if method is None:
                 self._begin([call])
                 return call, None
-            if name in self._batches:
-                continue
+            if call.request.is_alone:
+                return self._begin_batch(name, [call]), None
             counts[name] = counts.get(name, 0) + 1
+            size = min(method.size, room)
             left_s = method.wait_s - (now - call.arrived_at) / SECOND
-            if counts[name] >= method.size or left_s <= 0 or self._is_draining:
-                batch = self._batches[name] = [one for one in self._queued if one.request.method == name][: method.size]
-                self._begin(batch)
-                return batch[0], None
+            if counts[name] >= size or left_s <= 0 or self._is_draining or call in self._earlier:
+                waiting = [one for one in self._queued if one.request.method == name and not one.request.is_alone]
+                return self._begin_batch(name, waiting[:size]), None
             wait_s = left_s if wait_s is None else min(wait_s, left_s)
         return None, wait_s
+
+    def _begin_batch(self, name: str, calls: list[IncomingCall]) -> IncomingCall:
+        """Return the call that stands for the batch."""
+        self._batches[name] = calls
+        self._begin(calls)
+        return calls[0]
 
     def _begin(self, calls: list[IncomingCall]) -> None:
         for call in calls:
@@ -273,18 +355,20 @@ class ReplicaServer(Server):
         name = call.request.method
         if name not in self._batched:
             super()._run_plain(call)
-            return
-        calls, items = self._load_items(name)
-        self._finish_batch(calls, self._batched[name].run(items))
-        del self._batches[name]
+            if call.sender is None:
+                return
+        else:
+            self._batched[name].run(self._load_batch(name))
+        with self.channel.lock:
+            self._batches.pop(name, None)
+            self._show_if_free()
 
     async def _run_async(self, call: IncomingCall) -> None:
         name = call.request.method
         if name not in self._batched:
             await super()._run_async(call)
             return
-        calls, items = self._load_items(name)
-        self._finish_batch(calls, await self._batched[name].run_async(items))
+        await self._batched[name].run_async(self._load_batch(name))
 
     def _on_task_done(self, call: IncomingCall, task: asyncio.Task[None]) -> None:
         super()._on_task_done(call, task)
@@ -294,21 +378,43 @@ class ReplicaServer(Server):
                     self._finish(other, Outcome(ENDED, b"", None))
             self._wake_now()
 
-    def _load_items(self, name: str) -> tuple[list[IncomingCall], list[Item]]:
-        """Return the calls of a batch with their items. Fail those whose arguments are unusable."""
-        calls, items = [], []
+    def _load_batch(self, name: str) -> Batch:
+        """Unpickle the items of the running batch. Fail the calls whose arguments are unusable."""
+        method = self._batched[name]
+        is_shared = len(self._batches[name]) > 1
+        calls, items, spare_buffers = [], [], []
         for call in self._batches[name]:
+            spare = call.buffers
+            if spare is not None and is_shared:  # arrays use their buffers in place, and the method may change them
+                call.buffers = [spare[0], *map(bytearray, spare[1:])]
             try:
-                items.append(self._batched[name].item(*self._load_arguments(call)))
+                items.append(method.item(*self._load_arguments(call)))
             except Exception as error:
                 self._finish(call, self._raised(error))
             else:
                 calls.append(call)
-        return calls, items
+                spare_buffers.append(spare)
 
-    def _finish_batch(self, calls: list[IncomingCall], results: list[Result]) -> None:
-        for call, (value, error) in zip(calls, results, strict=True):
-            self._finish(call, self._returned(call, value) if error is None else self._raised(error))
+        def original(index: int) -> Item:
+            self._restart_timeouts(calls[index:])
+            calls[index].buffers = spare_buffers[index]
+            return method.item(*self._load_arguments(calls[index]))
+
+        def answer(index: int, result: Result) -> None:
+            if result.error is None:
+                self._finish(calls[index], self._returned(calls[index], result.value))
+            else:
+                self._finish(calls[index], self._raised(result.error))
+
+        return Batch(items, original, answer)
+
+    def _restart_timeouts(self, calls: list[IncomingCall]) -> None:
+        """Give the next attempt of a batch's calls the whole `timeout`."""
+        now = time.monotonic_ns()
+        with self.channel.lock:
+            for call in calls:
+                slot, _ = self._begun[call]
+                self._begun[call] = slot, now
 
     @contextmanager
     def _open_runner(self) -> Iterator[asyncio.Runner]:
@@ -323,6 +429,15 @@ class ReplicaServer(Server):
             tasks = [call.task for call in self._running if call.task is not None and call.task.cancel()]
             if tasks:
                 loop.run_until_complete(asyncio.wait(tasks))
+
+    # -- for the monitor, with the channel's lock ---------------------------------------------------------------------
+    def add_calls(self, survey: Survey) -> None:
+        """Also add that a call beyond `max_ongoing` waits for one of the others to end."""
+        super().add_calls(survey)
+        survey.nodes[actor_key(self._id)] = Node(replica_label(self._class_name))
+        if len(self._begun) >= self._max_ongoing:
+            ongoing = tuple(call.key for call in self._begun)
+            survey.waits.update(Wait(call.key, ongoing) for call in self._queued if call.sender is None)
 
 
 def run_replica(actor_id: str, blueprint: Blueprint) -> None:

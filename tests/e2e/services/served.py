@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -51,6 +52,10 @@ class Model:
     def record_all(self, tokens: list[str]) -> list[str]:
         return [self.record(token) for token in tokens]
 
+    def ask_after(self, gate: str, service: str) -> str:
+        self.hold(gate)
+        return zcluster.connect().service(service).identify().result()[0]
+
     def count(self, end: int) -> Iterator[tuple[str, int]]:
         for number in range(end):
             yield VERSION, number
@@ -82,6 +87,18 @@ class Parser:
     def double(self, numbers: list[int]) -> list[int]:
         return [2 * number for number in numbers]
 
+    @zcluster.batched(size=3, wait=600)
+    def explode(self, texts: list[str]) -> list[str]:
+        if "bomb" in texts:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return texts
+
+    @zcluster.batched(size=2, wait=600)
+    def halve(self, arrays: list[Any]) -> list[float]:
+        for array in arrays:
+            array /= 2
+        return [float(array[0]) for array in arrays]
+
     def ping(self) -> str:
         return asyncio.run(asyncio.sleep(0, "pong"))
 
@@ -107,6 +124,26 @@ class AsyncParser:
     async def count(self, end: int) -> AsyncIterator[int]:
         for number in range(end):
             yield number
+
+
+@zcluster.service(replicas=(0, 1), max_ongoing=2, threads=1)
+class Limited:
+    def __init__(self) -> None:
+        self.ongoing = 0
+
+    async def overlap(self) -> int:
+        self.ongoing += 1
+        await asyncio.sleep(0.01)
+        seen = self.ongoing
+        self.ongoing -= 1
+        return seen
+
+    async def call_itself(self, depth: int) -> None:
+        if depth:
+            await zcluster.connect().service(Limited).call_itself(depth - 1)
+
+    count = AsyncParser.count
+    run = Model.run
 
 
 @zcluster.job

@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 import zcluster
@@ -30,6 +31,7 @@ from zcluster.actors.hosting.records import CLEANUP_NS
 from zcluster.admin import lifecycle
 from zcluster.api import Client
 from zcluster.base.types import SECOND
+from zcluster.services import records
 from zcluster.services.overview import ServiceInfo, describe_services
 from zcluster.tasks import interrupt
 
@@ -135,6 +137,74 @@ def test_batches_fill_and_a_bad_item_fails_alone(client: Client, name: str) -> N
     assert info(client, name).calls >= 9
 
 
+def test_a_large_array_that_is_tried_again_is_as_its_caller_sent_it(client: Client) -> None:
+    parser = client.service("Parser")
+    good, bad = parser.halve(np.full(100_000, 8.0)), parser.halve("no array")
+    assert good.result(WAIT_S) == 4
+    assert isinstance(bad.exception(WAIT_S), TypeError)
+
+
+def test_an_item_that_kills_its_replica_is_retried_without_its_neighbours(client: Client) -> None:
+    parser = client.options(retries=1).service("Parser")
+    first, bomb, last = [parser.explode(text) for text in ("a", "bomb", "b")]
+    assert client.gather([first, last]) == ["a", "b"]
+    error = bomb.exception(WAIT_S)
+    assert isinstance(error, zcluster.ActorDied)
+    assert "a replica of the service Parser" in str(error) and "actor" not in str(error)
+
+
+def test_calls_behind_a_long_one_move_to_the_free_replica(client: Client) -> None:
+    def note_once(token: str) -> str:
+        Path(token).touch(exist_ok=False)
+        return token
+
+    model = model_with_two_replicas(client)
+    long = model.hold("long")
+    until(lambda: lines("long.begun"))
+    tokens = [f"moved {number}" for number in range(8)]
+    try:
+        assert client.gather([model.run(note_once, token) for token in tokens]) == tokens
+        assert not long.done()
+    finally:
+        Path("long").touch()
+    long.result(WAIT_S)
+
+
+def test_a_new_replica_takes_the_call_that_waits_in_the_first(client: Client) -> None:
+    elastic = client.service("elastic")
+    until(lambda: info(client, "elastic").replicas == 0)
+    long, second = elastic.hold("grow"), elastic.run(zcluster.replica_number)
+    try:
+        assert second.result(WAIT_S) == 1
+    finally:
+        Path("grow").touch()
+    long.result(WAIT_S)
+
+
+def test_max_ongoing_limits_async_calls_and_generators(client: Client) -> None:
+    limited = client.service("Limited")
+    assert max(client.gather([limited.overlap() for _ in range(10)])) == 2
+    first, second = limited.count(5_000), limited.count(5_000)
+    assert (next(first), next(second)) == (0, 0)
+    third = limited.overlap()
+    assert not wait([third], 0.1).done
+    first.close()
+    assert third.result(WAIT_S) == 1
+    second.close()
+    with pytest.raises(zcluster.CallCycle, match="Limited"):
+        limited.call_itself(2).result(WAIT_S)
+
+
+def test_threads_limits_the_libraries_of_a_replica(client: Client) -> None:
+    def blas_threads() -> set[int]:
+        import threadpoolctl
+
+        np.ones(1)
+        return {pool["num_threads"] for pool in threadpoolctl.threadpool_info()}
+
+    assert client.service("Limited").run(blas_threads).result(WAIT_S) == {1}
+
+
 def test_calls_avoid_a_replica_that_another_program_keeps_busy(client: Client) -> None:
     model = model_with_two_replicas(client)
     holding = client.submit(lambda handle: handle.hold("busy").result(), model)
@@ -156,7 +226,10 @@ def test_a_killed_replica_fails_only_its_running_call(client: Client, retries: i
     errors = [error for call in calls if (error := call.exception(WAIT_S)) is not None]
     assert [type(error) for error in errors] == [zcluster.ActorDied] * (1 - retries)
     assert len(lines(f"{gate}.begun")) == 6 + retries
-    until(lambda: info(client, "Model").replicas == 2)
+    model_with_two_replicas(client)
+    numbers = set()
+    until(lambda: numbers.add(model.run(zcluster.replica_number).result(WAIT_S)) or len(numbers) == 2)
+    assert numbers == {0, 1}
 
 
 def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client) -> None:
@@ -211,14 +284,23 @@ def test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing(client: Cli
     assert 'raise LookupError("the weights are missing")' in errors
     assert model.identify().result(WAIT_S)[0] == old
 
-    items, holding = model.count(5_000), model.hold("deploy")
+    items = model.count(5_000)
     assert next(items) == (old, 0)
+    holding = model.hold("deploy")
+    until(lambda: lines("deploy.begun"))
+    asking = model.ask_after("deploy", "elastic")
+    until(lambda: len(lines("deploy.begun")) == 2)
+    queued = [model.identify() for _ in range(6)]
+    until(lambda: info(client, "elastic").replicas == 0)
     deploy("second")
+    assert {version for version, _ in client.gather(queued)} == {"second"}
     assert {model.identify().result(WAIT_S)[0] for _ in range(4)} == {"second"}
     assert client.service("elastic").version_of_model().result(WAIT_S) == "second"
     Path("deploy").touch()
     assert holding.result(WAIT_S) not in info(client, "Model").pids
+    assert asking.result(WAIT_S) == old  # from a replica that the old release has started for it
     assert list(items) == [(old, number) for number in range(1, 5_000)]
+    until(lambda: len(client.kv.list(records.REPLICAS)) == len(describe_services(client.kv)))
 
 
 def test_under_random_kills_and_deploys_no_call_is_lost_or_run_twice(client: Client) -> None:
