@@ -19,7 +19,15 @@ from zcluster.tasks.protocol import PROTOCOL
 PACKAGE = Path(zcluster.__file__).parent
 PREVIOUS_VERSION = "0.0.1"
 SHOP = """
+import multiprocessing
 import zcluster
+
+@zcluster.job
+def spawn():
+    child = multiprocessing.get_context("spawn").Process(target=__import__, args=["zcluster.objects"])
+    child.start()
+    child.join()
+    return child.exitcode
 
 def decline():
     raise ConnectionError("declined")

@@ -65,6 +65,7 @@ def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_t
     with start_shop(installation) as client:
         installation.install_unusable()
         check_shop(client, 1, PREVIOUS_VERSION)
+        assert client.jobs.enqueue("shop:spawn").result(WAIT_S) == 0
         for pid, marks in system.find_processes(private_home / "default"):
             if marks.get("ZCLUSTER_PROCESS") != "supervisor":
                 system.kill_pid(pid)
@@ -74,6 +75,10 @@ def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_t
         assert installation.python("-c", REFUSED).split() == ["True", "True"]
         installation.command("restart")
         check_shop(client, 3, zcluster.__version__)
+
+        installation.install_previous()
+        outdated = json.loads(installation.command("status", "--json"))["outdated"]
+        assert outdated["supervisor"] == zcluster.__version__
 
 
 @pytest.mark.deep

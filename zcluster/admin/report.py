@@ -134,7 +134,7 @@ def describe(
 
 
 def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:
-    """Return the version of each live process that is older than the installed code.
+    """Return the version of each live process that is older than the installed code, or newer after a downgrade.
 
     Retiring job runners do not count, nor those with a Python of their own: a process has the version of the supervisor
     that started it, which says nothing about another installation.
@@ -149,7 +149,15 @@ def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_vers
         **{runner.name: runner.version for runner in runners if runner.pid},
     }
     known = {name: running or version.UNKNOWN for name, running in versions.items()}
+    if _has_this_installation(spec, supervisor.pid):
+        return {name: running for name, running in known.items() if running != installed_version}
     return {name: running for name, running in known.items() if version.is_older(running, installed_version)}
+
+
+def _has_this_installation(spec: ClusterSpec, supervisor_pid: int) -> bool:
+    """Whether the supervisor is known to come from the same environment as this process."""
+    is_visible = system.read_environment(supervisor_pid).get("ZCLUSTER_DIRECTORY") == spec.directory
+    return is_visible and not system.runs_other_installation(supervisor_pid)
 
 
 def measure(pid: int) -> Usage:

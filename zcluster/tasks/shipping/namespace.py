@@ -96,13 +96,16 @@ class Namespace:
 
     def _enter_program(self) -> None:
         rebuild.receiver = self._binder
+        prepare_child = self._prepare_child
+        if self._program.startup.fork_address:
+            prepare_child = multiprocessing.spawn.get_preparation_data
+        multiprocessing.spawn.get_preparation_data = partial(_with_release, prepare_child)
         if self._program.startup.fork_address and self._inheritance is None:  # see `unchanging`
             settings.reseed()
             return
         if self._inheritance is None:
             self._make_main()
             settings.reseed()
-            multiprocessing.spawn.get_preparation_data = self._prepare_child
         self._enter_environment(None)
         if self._program.authkey:
             multiprocessing.process.current_process().authkey = self._program.authkey
@@ -253,12 +256,7 @@ class Namespace:
         data.pop("init_main_from_path", None)
         definitions = [Definition(one.key, one.blob) for one in (*self._binder.current.values(), *self._setup_parts)]
         path = Evaluated(getattr, Evaluated(importlib.import_module, "sys"), "path")
-        snapshot = keeping.keep()
-        release = {}
-        if snapshot is not None and keeping.is_replaced():
-            release["zcluster release"] = Evaluated(exec, *installation_of(snapshot))
         return {
-            **release,
             "zcluster path": Evaluated(list.append, path, str(Path(__file__).parents[3])),
             "zcluster main": Evaluated(become_child, plain_pickle(self._program), definitions),
             **data,
@@ -320,6 +318,14 @@ def _sort_by_kind(
         else:
             others.setdefault(definition.kind, []).append(definition)
     return of_globals, others
+
+
+def _with_release(prepare_child: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+    """Return the start-up data of a spawned child, led by this process's release if another has been installed."""
+    snapshot = keeping.keep()
+    if snapshot is None or not keeping.is_replaced():
+        return prepare_child(name)
+    return {"zcluster release": Evaluated(exec, *installation_of(snapshot)), **prepare_child(name)}
 
 
 def become_child(program: bytes, definitions: list[Definition]) -> None:
