@@ -276,7 +276,7 @@ class Cluster(Access):
             progress(name, None)
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
-                self._wait_restarted(name)
+                self.wait_restarted(name)
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
@@ -302,7 +302,7 @@ class Cluster(Access):
         identity = self.identity(process)
         return identity is not None and is_older(identity.version, installed_version())
 
-    def _wait_restarted(self, node: str) -> None:
+    def wait_restarted(self, node: str) -> None:
         """Wait until the node responds. Raises: Timeout; immediately, with the reason, if the node refuses to start."""
         give_up = time.monotonic() + RESTART_S
         see = f"See: {config.command(self.directory)} logs {node}"
