@@ -186,6 +186,12 @@ def test_a_damaged_log_of_a_lone_node_is_refused_not_truncated(monkeypatch: pyte
         cluster.nodes["n1"].start()
         wait_for(cluster, "n1", "failed")
         assert "no peer to repair it from" in str(state(cluster, "n1")["failure"])
+        assert [fix["verb"] for fix in cluster.status()["fix_details"]] == ["start", "recover"]
+        with pytest.raises(zcluster.Degraded, match="recover") as refused:
+            cluster.wait_healthy()
+        assert "recover" in str(refused.value).partition("--purge")[0]
+        with pytest.raises(zcluster.NotRunning, match="n1 cannot start"):
+            zcluster.connect(cluster.directory)
 
 
 @pytest.mark.shows(mistake="the log was trimmed up to a checkpoint that is damaged")

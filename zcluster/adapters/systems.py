@@ -25,6 +25,7 @@ from zcluster.adapters import ADAPTERS
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
 from zcluster.system import fence, guests
+from zcluster.system.node_failures import why_nodes_failed
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
 from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
@@ -203,6 +204,9 @@ def running_cluster(directory: str | Path) -> ClusterSystem:
     check_descriptors(CLIENT_DESCRIPTORS)
     spec = load_spec(Path(directory))
     if not is_running(spec):
+        failure = why_nodes_failed(spec)
+        if failure:
+            raise NotRunning(f"no node of cluster {spec.name!r} is running. {failure}")
         raise NotRunning(f"cluster {spec.name!r} is not running; start it: {command(spec.path)} up")
     guests.require_reachable(spec)
     return cluster_system(spec)

@@ -26,11 +26,11 @@ from zcluster.admin.directory import prepare_start
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import Conflict, Error, InvalidInput, NoQuorum, NotRunning, Timeout
+from zcluster.errors import Conflict, Error, InvalidInput, NotRunning, Timeout
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
-from zcluster.system.ask import Connections, ask, ask_status
+from zcluster.system.ask import Connections, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
 from zcluster.text.formatting import duration_text
@@ -39,8 +39,6 @@ from zcluster.transport.sockets import Security, make_socket, open_context
 ANSWER_S: Final = 2.0
 """The time limit for a status reply. A live process may be silent while it starts, or waits for a CPU or its disk."""
 LOOK_LEADER_S: Final = 0.3
-ASK_LEADER_S: Final = 2.0
-"""The time limit for one leader's reply. After it, the leader is looked up again."""
 
 ANSWER_MARGIN_S: Final = 10.0
 """Added to a request's time limit. A working supervisor reports the timeout itself, so only a stuck one needs this."""
@@ -551,23 +549,3 @@ def listening(spec: ClusterSpec, nodes: Iterable[str], *, router: bool = False) 
         yield connections
     finally:
         connections.close()
-
-
-def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, otherwise: str) -> Any:
-    """Send an idempotent request that only a leader with a majority answers, and return the decoded RESULT.
-
-    Args:
-        give_up: the deadline, in `time.monotonic`.
-        otherwise: the error message if there is no response by then.
-    Raises: NoQuorum.
-    """
-    while (left_s := give_up - time.monotonic()) > 0:
-        try:
-            leader = access.wait_leader_name(left_s)
-        except Timeout:
-            break
-        wait_s = min(ASK_LEADER_S, max(0.0, give_up - time.monotonic()))
-        found, answer = ask(access.spec, [leader], kind, body, timeout_s=wait_s).get(leader, (0, b""))
-        if found == wire.RESULT:
-            return wire.decode(answer)
-    raise NoQuorum(otherwise)

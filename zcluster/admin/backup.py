@@ -22,8 +22,8 @@ import msgspec
 import zcluster
 from zcluster import config, events
 from zcluster.admin import redeploy
-from zcluster.admin.access import Access, ask_leader
-from zcluster.admin.operations import resolve
+from zcluster.admin.access import Access
+from zcluster.admin.operations import ask_leader, resolve
 from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.errors import Degraded, InvalidInput, Timeout
@@ -102,12 +102,9 @@ def _send(stream: BinaryIO, data: bytes) -> None:
 
 
 def read_barrier(access: Access, give_up: float) -> Index:
-    """Return an index at or after every write that was acknowledged before the call. Raises: NoQuorum."""
-    otherwise = (
-        f"no {access.spec.leader_word} has a quorum, so a backup might lack acknowledged writes. See: "
-        f"{config.command(access.directory)} status; if nodes are permanently lost: {config.program()} recover --help"
-    )
-    return int(ask_leader(access, wire.READ, BARRIER, give_up, otherwise=otherwise)[0][0])
+    """Return an index at or after every write that was acknowledged before the call. Raises: NoQuorum, Timeout."""
+    consequence = "a backup might lack acknowledged writes"
+    return int(ask_leader(access, wire.READ, BARRIER, give_up, consequence=consequence)[0][0])
 
 
 def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up: float) -> str:

@@ -19,10 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from zcluster import config
 from zcluster.admin import report
-from zcluster.admin.access import Access, ask_leader
-from zcluster.admin.operations import look
+from zcluster.admin.access import Access
+from zcluster.admin.operations import ask_leader, look
 from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.config import ClusterSpec, command
@@ -322,9 +321,6 @@ def _collect_digests(cluster: Access, timeout: float) -> tuple[Index, dict[str, 
 
 
 def _mark(cluster: Access, give_up: float) -> Index:
-    """Have a mark written. Returns: the index of its entry. Raises: NoQuorum."""
-    otherwise = (
-        f"no {cluster.spec.leader_word} has a quorum, so there is no index at which to compare the replicas; see: "
-        f"{config.command(cluster.directory)} status"
-    )
-    return int(ask_leader(cluster, wire.WRITE, wire.MARK_FRAME, give_up, otherwise=otherwise)[0])
+    """Have a mark written. Returns: the index of its entry. Raises: NoQuorum, Timeout."""
+    consequence = "there is no index at which to compare the replicas"
+    return int(ask_leader(cluster, wire.WRITE, wire.MARK_FRAME, give_up, consequence=consequence)[0])

@@ -21,7 +21,7 @@ from zcluster.base.problems import ChangeStep, Fix, text
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.status import overview
-from zcluster.status.judge import judge_processes
+from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
 from zcluster.system import guests, run_files
@@ -34,6 +34,10 @@ LOOK_HEALTHY_S: Final = 0.5
 VERSION_S: Final = 5.0
 VERSION_LOOK_S: Final = 0.005
 WORKERS_POLL_S: Final = 0.05
+ASK_LEADER_S: Final = 2.0
+"""The time limit for one leader's reply. After it, the leader is looked up again."""
+ASK_LEADER_S_MIN: Final = 0.5
+"""A leader gets this long to reply, even if finding it has used up the caller's time."""
 TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
 JOBS_PREFIX: Final = "zcluster/jobs/"
@@ -163,7 +167,9 @@ def check_hopeless(spec: ClusterSpec, status: Status, processes: list[ChildProce
         if n.failure and n.phase != LEAVING and not (n.disk_full and has_room(spec.path))  # about to start
     ]
     if failed:
-        why = f"{'; '.join(failed)}. See: {config.command(spec.path)} logs"
+        command = config.command(spec.path)
+        fixes = "; ".join(text(fix, command) for fix in status.fix_details)
+        why = f"{'; '.join(failed)}. Fix: {fixes}. See: {command} logs"
         raise Degraded(why).because(status.summary)
     _check_crashing(spec, processes)
 
@@ -282,9 +288,42 @@ def resolve(access: Access, selector: str, *, chooser: random.Random | None = No
     )
 
 
-def _leaderless(access: Access) -> NoQuorum:
+def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, consequence: str) -> Any:
+    """Send an idempotent request that only a leader with a majority answers, and return the decoded RESULT.
+
+    Args:
+        give_up: the deadline, in `time.monotonic`.
+        consequence: completes the error message "no leader has a quorum, so ...".
+    Raises:
+        NoQuorum: the nodes' own answers, or their processes, show that there is no quorum.
+        Timeout: the answer is only late.
+    """
+    while True:
+        try:
+            leader = access.wait_leader_name(max(0.0, give_up - time.monotonic()))
+        except Timeout:
+            break
+        wait_s = min(ASK_LEADER_S, max(ASK_LEADER_S_MIN, give_up - time.monotonic()))
+        found, answer = ask(access.spec, [leader], kind, body, timeout_s=wait_s).get(leader, (0, b""))
+        if found == wire.RESULT:
+            return wire.decode(answer)
+        if time.monotonic() >= give_up:
+            break
+    status = look(access, measured=False)
+    role = access.spec.leader_word
+    if may_have_quorum(status):
+        raise Timeout(f"no {role} answered in time, although enough nodes are running. {BUSY_ADVICE}")
+    details = text(status.summary, config.command(access.directory))
+    lost = f"If nodes are permanently lost: {config.program()} recover --help"
+    raise NoQuorum(f"no {role} has a quorum, so {consequence}: {details}. {lost}").because(status.summary)
+
+
+def _leaderless(access: Access) -> NoQuorum | Timeout:
     """Build the error for a missing leader. The fix depends on whether nodes are down, paused or cut off."""
-    status, role = look(access, measured=False).summary, access.spec.leader_word
+    found = look(access, measured=False)
+    status, role = found.summary, access.spec.leader_word
+    if not found.quorum and may_have_quorum(found):
+        return Timeout(f"the nodes are running, but too few answered in time to name the {role}. {BUSY_ADVICE}")
     if not status.fixes:  # the missing leader is the only problem
         status = msgspec.structs.replace(status, problems=(), fixes=(Fix("wait", ("--for", role)),))
     details = text(status, config.command(access.directory)).removeprefix(". ")

@@ -88,6 +88,8 @@ class App:
         """Whether standard output carries data: then what is said of them goes to standard error, --json included."""
         self.outcome = 0
         """The exit code of a command that has its answer: it counts also if the reader leaves before all is written."""
+        self.connected_to: Cluster | None = None
+        """The cluster of the latest `connect`."""
         self._drawn = False
         self._notice: Timer | None = None
 
@@ -149,6 +151,7 @@ class App:
         cluster = self.running_cluster(waits_for)
         if workers:
             self.require_workers(cluster, "tasks")
+        self.connected_to = cluster
         return cluster.connect()
 
     def require_workers(self, cluster: Cluster, work: str) -> None:

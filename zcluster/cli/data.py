@@ -156,13 +156,16 @@ def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> Non
 def _why_late(app: App, late: Timeout) -> Error:
     """Explain a read's timeout from the cluster's status, which the client lacks. Returns: NoQuorum, or `late`."""
     from zcluster.errors import Error, NoQuorum
+    from zcluster.status.judge import may_have_quorum
     from zcluster.status.records import NO_QUORUM
 
     try:
-        state = app.cluster().describe().state
+        status = app.cluster().describe()
     except Error:
         return late
-    return NoQuorum(f"there is no quorum: {late}") if state == NO_QUORUM else late
+    if status.state == NO_QUORUM and not may_have_quorum(status):
+        return NoQuorum(f"there is no quorum: {late}")
+    return late
 
 
 @verb("keys", context_settings=LITERAL)

@@ -292,7 +292,7 @@ class Root(_Suggesting):
             if isinstance(error, click.UsageError):
                 app.json = app.json or "--json" in arguments
                 error.ctx = error.ctx or self._context_of(arguments)
-            return report_error(app, error)
+            return report_error(app, _checked_against_status(app, error))
         finally:
             app.clear_transient()
 
@@ -301,6 +301,25 @@ class Root(_Suggesting):
         above = click.Context(self, info_name="zcluster")
         called = next((argument for argument in arguments if argument in VERBS), None)
         return click.Context(click.Command(called), above, called) if called is not None else above
+
+
+def _checked_against_status(app: App, error: BaseException) -> BaseException:
+    """A client cannot tell a lost quorum from its own lack of processor time. The cluster's status can."""
+    from zcluster.errors import Error, NoQuorum, Timeout
+
+    if not isinstance(error, NoQuorum) or app.connected_to is None:
+        return error
+    from zcluster.status.judge import BUSY_ADVICE
+
+    try:
+        status = app.connected_to.describe()
+    except (Error, OSError, KeyboardInterrupt):
+        return error
+    if not status.quorum or status.leader is None:
+        return error
+    late = Timeout(f"the cluster has a quorum, but did not answer in time; the write was not applied. {BUSY_ADVICE}")
+    late.__cause__ = error
+    return late
 
 
 def report_error(app: App, error: BaseException) -> int:

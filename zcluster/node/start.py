@@ -100,7 +100,16 @@ def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
     text = f"{spec.data_directory(node)}: {what}; {node} must not serve without them: it might vote twice"
     if len(spec.nodes) > 1:
         return DataLost(f"{text}. Restore its files, or begin with an empty disk: {zcluster} start {node} --wipe")
-    return Refused(f"{text}. It is the only node: restore its files, or start over: {zcluster} down --purge")
+    return Refused(f"{text}. It is the only node: restore its files. {_last_resorts(spec)}")
+
+
+def _last_resorts(spec: ClusterSpec) -> str:
+    """Return the advice for the only node of a cluster, if its files cannot be put back. The harmless way is first."""
+    zcluster = command(spec.path)
+    return (
+        f"To save the data that is still readable: {zcluster} down, then: {zcluster} recover. "
+        f"To delete all data and start over: {zcluster} down --purge"
+    )
 
 
 def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
@@ -123,8 +132,7 @@ def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
     if recovered.repair and _is_alone(store, spec, node):
         raise Refused(
             f"{recovered.damage or 'a repair is pending'}: a one-node cluster has no peer to repair it from. The "
-            f"damaged files are kept as *.damaged; restore them, or start over with "
-            f"`{command(spec.path)} down --purge`."
+            f"damaged files are kept as *.damaged; restore them if you can. {_last_resorts(spec)}"
         )
 
 

@@ -148,7 +148,7 @@ def soft_limit_of(pid: int, kind: int) -> int:
     return libc.soft_limit_of(pid, kind)
 
 
-def listening_sockets(directory: str) -> set[str]:
+def listening_sockets(directory: str, pids: Collection[int]) -> set[str]:
     accepts_connections = 1 << 16
     try:
         with open("/proc/net/unix", errors="surrogateescape") as file:

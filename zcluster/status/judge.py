@@ -24,6 +24,7 @@ QUOTA_REACHED_PERCENT: Final = 99
 DATA_PROBLEMS: Final = frozenset({"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full"})
 """The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
 DATA_LOST: Final = "DataLost"
+BUSY_ADVICE: Final = "The machine may be short of processor time, or its disk slow; try again, or allow more time"
 _FIRST: Final = {
     "FormatTooNew": "upgrade",
     "QuorumChanged": "restore_accept_quorum",
@@ -60,6 +61,15 @@ def judge_quorums(status: Status) -> tuple[bool, bool]:
     electable = in_touch(able, cuts) >= quorums.leader
     leads = leader is not None and leader in able and in_touch(able, cuts, [leader]) >= quorums.write
     return leads or electable, electable
+
+
+def may_have_quorum(status: Status) -> bool:
+    """Whether there is a quorum, or would be with the nodes that run and have only not answered in time."""
+    running = [node for node in status.nodes if node.voter and node.down is None and not node.paused]
+    able = [node.name for node in running if not node.repair]
+    return status.quorum or (
+        status.supervisor is not None and in_touch(able, status.network.cuts) >= status.quorums.leader
+    )
 
 
 def judge_processes(status: Status) -> str:
@@ -198,6 +208,8 @@ def _start_fixes(status: Status) -> list[Fix]:
     fixes += [_fix_failure(node, status.directory, can_wipe) for node in failed if not node.disk_full]
     if lost and not can_wipe:
         fixes.append(Fix("recover", (), "stop_if_lost", {"nodes": lost}))
+    elif status.quorums.voters == 1 and any(fix.first == "restore_data" for fix in fixes):
+        fixes.append(Fix("recover", (), "save_readable"))
     return fixes
 
 

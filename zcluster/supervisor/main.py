@@ -153,7 +153,8 @@ class Supervisor:
         """Restart the processes whose sockets a cleaner of /tmp has removed, the supervisor last."""
         if self.spec.settings.transport != "ipc" or self.fleet.closing:
             return
-        removed = {name.rpartition(".")[0] for name in system.removed_sockets(self.spec.socket_directory)}
+        pids = [os.getpid(), *(child.process.pid for child in self.fleet.living() if child.process is not None)]
+        removed = {name.rpartition(".")[0] for name in system.removed_sockets(self.spec.socket_directory, pids)}
         if removed:
             self._restart_unreachable([c for c in self.fleet.living() if c.name in removed and not c.asked_to_die])
         if "supervisor" in removed:

@@ -535,7 +535,8 @@ def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
     if sum(n.phase != LEAVING for n in spec.nodes) == 1:
         return (
             f"{node} is the only node, so wiping it would lose all data. Add other nodes first: {command} start "
-            f"{node}, then {command} scale 3; or start over: {command} down --purge"
+            f"{node}, then {command} scale 3. If it is damaged, save what is still readable: {command} down, then "
+            f"{command} recover. To delete all data and start over: {command} down --purge"
         )
     return (
         f"a cluster of two nodes needs both: while {node} is down nothing can be committed, including its removal. "

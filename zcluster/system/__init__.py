@@ -2,6 +2,8 @@
 
     process      spawn, identify, signal, wait, collect: the operating system's side
     run_files    what is written about processes: run files, locks, logs; removing it all; is there room on the disk
+    node_failures
+                 why nodes have given up, as a client can tell from their files
     deployments  the job modules for which the supervisor keeps a job runner, and their file
     ports        where the sockets of a cluster with `--transport tcp` listen
     ask          one question to replicas or the router, answered in bounded time

@@ -26,6 +26,8 @@ ROUTER_AGAIN_S: Final = 0.02
 RECONNECT_MS: Final = 5
 LOOK_S: Final = 0.2
 """How often those who ask look whether the others are still there."""
+SLICE_S: Final = 0.05
+"""`ask` waits in slices of this length. A slice counts for no more than that, however late the process wakes up."""
 GREETING: Final = 1
 """The number of every HELLO."""
 
@@ -185,6 +187,8 @@ def ask(
     """Send one request to several processes in parallel; `body` may differ by name.
 
     Args:
+        timeout_s: only time spent listening counts. A caller that is short of processor time, or was stopped, would
+            otherwise take healthy processes for silent ones.
         still: for slow requests: returns the processes that can still respond. It is polled, and the others are not
             waited for.
     Returns:
@@ -199,15 +203,18 @@ def ask(
             socket = _open(context, spec, name)
             names_of[socket] = name
             poller.register(socket, zmq.POLLOUT)
-        give_up = time.monotonic() + timeout_s
+        left_s = timeout_s
         waiting = set(names_of.values())
         look_at = time.monotonic() + LOOK_S
-        while waiting and (left_s := give_up - (now := time.monotonic())) > 0:
-            if still is not None and now >= look_at:
+        while waiting and left_s > 0:
+            if still is not None and time.monotonic() >= look_at:
                 waiting &= set(still())
-                look_at = now + LOOK_S
-            wait_s = left_s if still is None else min(left_s, LOOK_S)
-            for socket, events in poller.poll(poll_ms(wait_s)):
+                look_at = time.monotonic() + LOOK_S
+            wait_s = min(left_s, SLICE_S)
+            began = time.monotonic()
+            ready = poller.poll(poll_ms(wait_s))
+            left_s -= min(wait_s, time.monotonic() - began)
+            for socket, events in ready:
                 if events & zmq.POLLOUT:
                     content = body if isinstance(body, bytes) else body[names_of[socket]]
                     with suppress(zmq.Again):  # whom it was connected to has gone this very moment: it connects again

@@ -15,7 +15,7 @@ import signal
 import site
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -363,12 +363,15 @@ def lacks_interpreter(pid: int) -> bool:
     return program.startswith("/") and not os.path.exists(platform.root_directory(pid) + program)
 
 
-def removed_sockets(directory: Path | str) -> set[str]:
+def removed_sockets(directory: Path | str, pids: Collection[int]) -> set[str]:
     """Return the sockets in a directory that have a listener but no file, and so are unreachable.
 
     Empty if the system does not provide this information.
+
+    Args:
+        pids: the cluster's processes. Where each process must be asked separately, only these are.
     """
-    listening = map(Path, platform.listening_sockets(str(directory)))
+    listening = map(Path, platform.listening_sockets(str(directory), pids))
     return {path.name for path in listening if not path.exists()}
 
 

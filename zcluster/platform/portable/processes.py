@@ -6,7 +6,7 @@ import errno
 import functools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -144,15 +144,14 @@ def soft_limit_of(pid: int, kind: int) -> int:
     return resource.getrlimit(kind)[0]
 
 
-def listening_sockets(directory: str) -> set[str]:
-    """The paths in a directory at which a cluster's processes listen, even if their files are gone."""
+def listening_sockets(directory: str, pids: Collection[int]) -> set[str]:
+    """The paths in a directory at which these processes, and perhaps others, listen, even if the files are gone."""
     from socket import SOCK_STREAM
 
     def bound(process: psutil.Process) -> list[str]:
         return [str(one.laddr) for one in process.net_connections("unix") if one.type == SOCK_STREAM]
 
-    ours = (pid for pid in process_ids() if environment_of(pid, "ZCLUSTER_RUN_ID"))
-    return {path for pid in ours for path in _ask(pid, bound, list[str]()) if path.startswith(f"{directory}/")}
+    return {path for pid in pids for path in _ask(pid, bound, list[str]()) if path.startswith(f"{directory}/")}
 
 
 class StopProbe:
