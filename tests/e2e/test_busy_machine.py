@@ -57,6 +57,9 @@ def test_nodes_that_only_answer_late_are_no_lost_quorum(cluster: zcluster.LocalC
         cluster.backup(tmp_path / "backup", timeout=0.01)
     with pytest.raises(zcluster.Timeout, match="short of processor time"):
         operations.resolve(cluster, "leader")
+    monkeypatch.setattr("zcluster.admin.cluster.ask", Mock(return_value={}))
+    with pytest.raises(zcluster.Timeout):
+        cluster.checkpoint()
 
 
 def test_a_write_that_was_never_sent_is_no_lost_quorum(cluster: zcluster.LocalCluster, monkeypatch) -> None:

@@ -386,6 +386,8 @@ class Cluster(Access):
         done = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
         if not done:
             see = f"see: {config.command(self.directory)} status"
+            if not answers and self.answering():
+                raise Timeout(f"no node of {self.name!r} has written a checkpoint in time, although some run; {see}")
             raise NoQuorum(f"no node of {self.name!r} has written a checkpoint; {see}")
         return {name: body[0] for name, body in sorted(done.items()) if isinstance(body, list)}
 
