@@ -371,7 +371,11 @@ def test_rows_of_a_divided_file_arrive_once_and_an_error_names_the_line(client: 
 
     expected = {"0": sum(range(0, 500, 2)), "1": sum(range(1, 500, 2))}
     assert dict(client.map_reduce(units, total, zcluster.rows(path), scratch=place)) == expected
-    path.write_text(path.read_text() + "1;;many\n")
+    records = path.read_text()
+    path.write_text(records + "Total;;124750\n")
+    with pytest.warns(RuntimeWarning, match="line 1002 may be a row of totals"):
+        client.map_reduce(units, total, zcluster.rows(path), scratch=place)
+    path.write_text(records + "1;;many\n")
     with pytest.raises(ValueError, match="many") as error:
         client.map_reduce(units, total, zcluster.rows(path), scratch=place)
     assert error.value.__notes__ == [f"while mapping {path}, line 1002"]

@@ -20,7 +20,7 @@ Python jobs:
     result     what it returns
     batches    splits of an arbitrary iterable, sized by measured time
     lines      splits of text files, whose bytes come from `input_files` and `compression`
-    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses the first two
+    rows       splits of CSV, TSV and JSON Lines files; `delimited` parses the first two, and `suspicions` warns
     functions  the job that calls the mapper, the combiner and the reducer
     folding    a function of two values, applied to many
     groups     the values of one key, in memory or on disk

@@ -15,6 +15,7 @@ from zcluster.mapreduce.functions import FunctionJob, Mapper, Reduced, Reducer
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.result import MapReduceResult
 from zcluster.mapreduce.rows import Rows
+from zcluster.mapreduce.suspicions import Reporter
 from zcluster.tasks.client.pool import TaskPool
 
 PARTITIONS_PER_WORKER: Final = 2
@@ -63,7 +64,9 @@ def map_reduce(
     with Run(pool, partitions, output, scratch, progress) as run:
         if isinstance(inputs, Lines | Rows):
             size = inputs.size
-            run.map(job, inputs.splits(split_size(size, workers)), size, lambda mapped: None)
+            reporter = Reporter()
+            splits = inputs.splits(split_size(size, workers))
+            run.map(job, splits, size, lambda mapped: reporter.report(mapped.suspicions))
         else:
             batches = Batches(inputs, SPLITS_PER_WORKER * workers)
             run.map(job, batches, batches.total, lambda mapped: batches.record(mapped.size, mapped.seconds))

@@ -2,26 +2,25 @@
 
     read_table    the first lines of a file --> `Table`, once for each file
     record_ends   offsets at which a large file can be cut, found by following the quotes from its first record on
-    read_records  a range of whole records --> dictionaries
+    Records       a range of whole records --> dictionaries
 
-Python's `csv` parses the fields, in strict mode. Where a file can be read in two ways, the error names the line and
-the argument of `zcluster.rows` that decides it. Bytes, encodings and line ends do not live here: see `lines`.
+Python's `csv` parses the fields, in strict mode. Only what cannot be read is an error; what looks odd becomes one of
+the `suspicions`. Bytes, encodings and line ends do not live here: see `lines`.
 """
 
 from __future__ import annotations
 
 import importlib.util
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from copy import copy
-from itertools import chain, islice, tee
+from itertools import chain, count, filterfalse, islice, repeat, tee
 from typing import Any, Final, NamedTuple
 
 from zcluster.errors import InvalidInput
 from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.lines import FileRange
-from zcluster.text.formatting import plural
+from zcluster.mapreduce.suspicions import Suspicion, name_like_a_value
 
 DELIMITERS: Final = ",;\t|"
 SAMPLE_ROWS: Final = 20
@@ -31,17 +30,10 @@ FIELD_CHARACTERS_MAX: Final = 32 << 20
 BLANK: Final = " \t\x1a"
 """The characters of an empty line or field. DOS ends a file with Ctrl-Z."""
 
+_TAB_SUFFIXES: Final = (".tsv", ".tab")
 _EXCEL_DELIMITER: Final = re.compile(r'"?sep=([^"])"?[,;\t]*\n')
-_NUMBER_OR_DATE: Final = re.compile(r"[-+]?\d[\d.,:/TZ +-]*(?:[eE][-+]?\d+)?")
-_YEAR: Final = re.compile(r"(?:19|20)\d\d")
-_TOTALS: Final = frozenset(
-    spell(word) + colon
-    for word in ("total", "totals", "grand total", "sum")
-    for spell in (str.lower, str.upper, str.title, str.capitalize)
-    for colon in ("", ":")
-)
-"""The first field of a spreadsheet's row of totals."""
 _SKIP_ADVICE: Final = "pass skip= with the number of lines above the header"
+_COMMENT_ADVICE: Final = "pass comment= with its first characters"
 
 
 def _private_csv_module() -> Any:
@@ -65,33 +57,69 @@ class Options(NamedTuple):
     skip: int | None
     quoted: bool | None
     drop_totals: bool | None
+    comments: tuple[str, ...] = ()
 
 
 class Dialect(NamedTuple):
-    """`spaced` means that spaces follow the delimiters, and are not part of the fields."""
+    """How the lines of a file divide into fields.
+
+    Attributes:
+        spaced: spaces follow the delimiters, and are not part of the fields.
+        comments: a row that begins with one of these is a comment, up to the end of its line.
+    """
 
     delimiter: str
     quoted: bool | None
     spaced: bool = False
+    comments: tuple[str, ...] = ()
 
     def reader(self, lines: Iterable[str]) -> Any:
+        if self.comments:
+            return _CommentReader(self, lines)
         quoting = _csv.QUOTE_NONE if self.quoted is False else _csv.QUOTE_MINIMAL
         return _csv.reader(lines, delimiter=self.delimiter, quoting=quoting, skipinitialspace=self.spaced, strict=True)
+
+
+class _CommentReader:
+    """A reader of `csv` that gives an empty row for each comment. A line inside a quoted field is no comment."""
+
+    def __init__(self, dialect: Dialect, lines: Iterable[str]) -> None:
+        self._comments = dialect.comments
+        self._begins_row = True
+        self._reader = dialect._replace(comments=()).reader(map(self._without_comment, lines))
+
+    @property
+    def line_num(self) -> int:
+        return int(self._reader.line_num)
+
+    def __iter__(self) -> Iterator[list[str]]:
+        for fields in self._reader:
+            self._begins_row = True
+            yield fields
+
+    def _without_comment(self, line: str) -> str:
+        is_comment = self._begins_row and line.startswith(self._comments)
+        self._begins_row = False
+        if is_comment:
+            return "\n"
+        return line
 
 
 class Table(NamedTuple):
     """The layout of one file.
 
     Attributes:
-        names: one for each field of a row; None for a column without a name, whose fields must be empty.
+        names: one for each field of a row; None for a column without a name.
         header_line: counted from 1; None if the caller has named the columns.
         body_start: the number of lines above the first record.
+        suspicions: about the first row.
     """
 
     dialect: Dialect
     names: tuple[str | None, ...]
     header_line: int | None
     body_start: int
+    suspicions: tuple[Suspicion, ...] = ()
 
 
 class _Sample(NamedTuple):
@@ -113,6 +141,10 @@ class _Sample(NamedTuple):
         return len(self.rows[0]) if self.rows else 0
 
     @property
+    def width_max(self) -> int:
+        return max(map(len, self.rows), default=0)
+
+    @property
     def is_regular(self) -> bool:
         return self.error is None and all(len(row) == self.width for row in self.rows)
 
@@ -121,29 +153,31 @@ class _Sample(NamedTuple):
 def read_table(source: FileRange, options: Options) -> Table | None:
     """Read the layout from the top of a whole file. Return None if it has no rows. Raises: InvalidInput."""
     above = options.skip or 0
-    (lines,) = tee(islice(chain.from_iterable(_with_line_ends(each.lines) for each in source.blocks()), above, None), 1)
+    (lines,) = tee(islice(_lines_of(source), above, None), 1)
     delimiter = options.delimiter
     if hint := _EXCEL_DELIMITER.fullmatch(next(copy(lines), "")):
         delimiter, above = delimiter or hint[1], above + 1
         next(lines)
-    samples = [_sample(lines, Dialect(each, options.quoted)) for each in delimiter or DELIMITERS]
+    samples = [
+        _sample(lines, Dialect(each, options.quoted, comments=options.comments)) for each in delimiter or DELIMITERS
+    ]
     sample = samples[0] if delimiter else _choose_delimiter(samples, source, above, options)
     if not sample.rows:
         if sample.error is not None:
             raise _unparsable(source.locate(above + sample.start), sample.error)
         return None
     if options.columns is None:
-        names = _column_names(sample, source.locate(above + sample.start), is_certain=options.skip is not None)
+        names = _column_names([field.strip() for field in sample.rows[0]])
         header_line, body_start, body = above + sample.start + 1, above + sample.end, sample.rows[1:]
-    elif [field.strip() for field in sample.rows[0]] == list(options.columns):
-        raise InvalidInput(
-            f"{source.locate(above + sample.start)} is a header; leave out columns=, or pass skip={above + sample.end}"
-        )
     else:
         names, header_line, body_start, body = options.columns, None, above, sample.rows
+    texts = _header_suspicions(sample, names, options)
+    if len(names) == 1 and not delimiter:
+        texts.update(_one_column_suspicions(samples))
+    suspicions = tuple(Suspicion(kind, source, above + sample.start, text) for kind, text in texts.items())
     if len(body) > 1 and all(len(row) == len(names) + 1 and _is_blank(row[-1:]) for row in body):
         names = (*names, None)  # a delimiter ends each row
-    return Table(sample.dialect, names, header_line, body_start)
+    return Table(sample.dialect, names, header_line, body_start, suspicions)
 
 
 def _sample(lines: Iterator[str], dialect: Dialect) -> _Sample:
@@ -175,45 +209,84 @@ def _choose_delimiter(samples: list[_Sample], source: FileRange, above: int, opt
     if options.columns is not None:
         regular = [each for each in regular if each.width == len(options.columns)]
     if len(regular) > 1:
-        if source.file.suffix in (".tsv", ".tab") and (tabs := [e for e in regular if e.dialect.delimiter == "\t"]):
+        if source.file.suffix in _TAB_SUFFIXES and (tabs := [e for e in regular if e.dialect.delimiter == "\t"]):
             return tabs[0]
         choices = " or ".join(f"delimiter={each.dialect.delimiter!r}" for each in regular)
         raise InvalidInput(f"{source.locate(above + regular[0].start)} can be divided in several ways; pass {choices}")
     if dividing:
         return regular[0] if regular else max(dividing, key=lambda each: each.width)
-    latest = max(samples, key=lambda each: each.start)  # a first row such as ;;; is empty only to its own delimiter
-    for each in samples:
-        if each.rows and any(len(row) > 1 for row in each.rows):
-            raise InvalidInput(
-                f"{source.locate(above + each.start)} ({short_repr(each.rows[0][0])}) has one field, but "
-                f"{each.dialect.delimiter!r} divides a line below it. If it is a title, {_SKIP_ADVICE}; if the file "
-                "has one column, pass a delimiter= that it does not contain"
-            )
-    return latest
-
-
-def _column_names(sample: _Sample, where: str, is_certain: bool) -> tuple[str | None, ...]:
-    """Check the header. Only the first column may have values but no name, as the index that pandas and R write."""
-    names = [field.strip() for field in sample.rows[0]]
-    if not is_certain and (value := _value_among(names)):
+    if options.columns is not None and len(options.columns) > 1:  # the first row is short
+        return max(samples, key=lambda each: each.width_max)
+    latest_start = max(each.start for each in samples)  # a first row such as ;;; is empty only to its own delimiter
+    usual = "\t" if source.file.suffix in _TAB_SUFFIXES else ","
+    candidates = [each for each in samples if each.start == latest_start]
+    chosen = next((each for each in candidates if each.dialect.delimiter == usual), candidates[0])
+    if chosen.width_max > 1:
         raise InvalidInput(
-            f"{where} may be a record or a title, because it contains {short_repr(value)}. If the file has no header, "
+            f"{source.locate(above + chosen.start)} ({short_repr(chosen.rows[0][0])}) has one field, but "
+            f"{chosen.dialect.delimiter!r} divides a line below it. If it is a title, {_SKIP_ADVICE}; if it is a "
+            f"comment, {_COMMENT_ADVICE}; if the file has one column, pass a delimiter= that it does not contain"
+        )
+    return chosen
+
+
+def _one_column_suspicions(samples: list[_Sample]) -> dict[str, str]:
+    """Return the doubt about a table of one column, if another delimiter divides one of its rows."""
+    for each in samples:
+        if each.width_max > 1:
+            text = (
+                f"has one field, so the table has one column, but {each.dialect.delimiter!r} divides a line below it. "
+                f"If it is a title, {_SKIP_ADVICE}; otherwise pass a delimiter= that the file does not contain"
+            )
+            return {"title": text}
+    return {}
+
+
+def _column_names(header: list[str]) -> tuple[str | None, ...]:
+    """Return a different name for each column. An empty first name stays, as for the index that pandas and R write."""
+    names: list[str | None] = []
+    taken = set(header)
+    seen = set()
+    for position, name in enumerate(header):
+        if position and not name:
+            names.append(None)
+        elif name in seen:
+            names.append(_unused_name(name, taken))
+        else:
+            names.append(name)
+        seen.add(name)
+        taken.add(names[-1] or "")
+    return tuple(names)
+
+
+def _unused_name(name: str, taken: Container[str | None]) -> str:
+    """Append ".1", or the first number that gives a new name."""
+    return next(f"{name}.{number}" for number in count(1) if f"{name}.{number}" not in taken)
+
+
+def _header_suspicions(sample: _Sample, names: tuple[str | None, ...], options: Options) -> dict[str, str]:
+    """Return the doubts about the first row, by kind."""
+    first = [field.strip() for field in sample.rows[0]]
+    texts = {}
+    if options.columns is not None:
+        if tuple(first) == options.columns:
+            texts["header"] = "looks like a header, but is read as a record; leave out columns=, or pass skip="
+        return texts
+    for name, unique in zip(first, names, strict=True):
+        if unique and unique != name:
+            texts["names"] = (
+                f"names several columns {short_repr(name)}, so a later one is called {short_repr(unique)}; "
+                "to choose the names, pass columns=[...] and skip="
+            )
+            break
+    if options.skip is None and first[0].startswith("# ") and not options.comments:
+        texts["header"] = "is read as the header; if it is a comment, pass comment='#', and otherwise skip=0"
+    elif options.skip is None and (value := name_like_a_value(first, sample.rows[1:])):
+        texts["header"] = (
+            f"is read as the header, but {short_repr(value)} resembles the values below it. If the file has no header, "
             f"pass columns=[...]; otherwise {_SKIP_ADVICE} (skip=0 for none)"
         )
-    for name, count in Counter(filter(None, names)).items():
-        if count > 1:
-            raise InvalidInput(
-                f"{where}: {count} columns are named {short_repr(name)}; name them with columns=[...], and pass skip= "
-                "with the number of lines above the first record"
-            )
-    return (names[0], *(name or None for name in names[1:]))
-
-
-def _value_among(names: list[str]) -> str | None:
-    """Return a name that is a number or a date, unless the columns are years or are numbered from 0."""
-    values = [name for name in names if _NUMBER_OR_DATE.fullmatch(name)]
-    is_series = all(map(_YEAR.fullmatch, values)) or values == [str(number) for number in range(len(values))]
-    return values[0] if values and not (is_series and len(values) > 1) else None
+    return texts
 
 
 # -- cutting ----------------------------------------------------------------------------------------------------------
@@ -228,12 +301,22 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
     ordinary_quote = rb'(?<=[^\r\n%b])"' % delimiter
     closed = re.compile(rb'(?>[^"]*+(?:(?:%b|%b)[^"]*+)*)' % (quoted_field, ordinary_quote))
 
-    def ends_in_quotes(lines: bytes, begins_in_quotes: bool) -> bool:
+    def follow_quotes(lines: bytes, begins_in_quotes: bool) -> bool:
         if table.dialect.quoted is False or b'"' not in lines:
             return begins_in_quotes
         if table.dialect.spaced:
             lines = re.sub(rb'(?<! ) ++"', b'"', lines)
         return not closed.fullmatch(b'"' + lines if begins_in_quotes else lines)
+
+    comments = tuple(comment.encode() for comment in table.dialect.comments)
+
+    def ends_in_quotes(lines: bytes, in_quotes: bool) -> bool:
+        if not any(comment in lines for comment in comments) or b'"' not in lines:
+            return follow_quotes(lines, in_quotes)
+        for line in lines.splitlines(keepends=True):
+            if in_quotes or not line.startswith(comments):
+                in_quotes = follow_quotes(line, in_quotes)
+        return in_quotes
 
     target, in_quotes = step, False
     for offset, block in source.raw_blocks(table.body_start):
@@ -249,87 +332,115 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
 
 
 # -- the records ------------------------------------------------------------------------------------------------------
-def read_records(source: FileRange, table: Table, drop_totals: bool | None) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield the records of a range, each with the index of its first line in the range. Raises: InvalidInput."""
-    above = 0 if source.start else table.body_start
-    lines = chain.from_iterable(_with_line_ends(block.lines) for block in source.blocks())
-    reader = table.dialect.reader(islice(lines, above, None))
-    names: tuple[Any, ...] = table.names
-    width = -1 if None in names else len(names)
-    doubtful_starts = {"", names[0], *_TOTALS}
-    totals: list[tuple[int, dict[str, Any]]] = []  # such a row waits until it is known not to be the file's last
-    index = above
-    try:
-        for fields in reader:
-            following = above + reader.line_num
-            if following > index + 1:
-                _check_quoted_line_ends(fields, table, source, index)
-            if totals and not _is_blank(fields):
-                yield totals.pop()
-            first = fields[0].strip(BLANK) if len(fields) == width else ""
-            if first not in doubtful_starts and first[0] != "\ufeff":
-                yield index, dict(zip(names, fields))  # noqa: B905  (the lengths are equal, and `strict` is slow)
-            elif not _is_blank(fields):
-                if problem := _problem(fields, table):
-                    raise InvalidInput(f"{source.locate(index)} {problem}")
-                row = {name: field for name, field in zip(names, fields, strict=False) if name is not None}
-                if drop_totals is not False and len(row) > 1 and fields[0].strip() in _TOTALS:
-                    totals.append((index, row))
-                else:
-                    yield index, row
-            index = following
-    except _csv.Error as error:
-        raise _unparsable(source.locate(index), error) from None
-    if totals and _has_later_rows(source, table):
-        yield totals.pop()
-    elif totals and not drop_totals:
-        raise InvalidInput(
-            f"{source.locate(totals[0][0])} may be a row of totals, which would be counted twice; pass "
-            "drop_totals=True to leave it out, or drop_totals=False if it is a record"
-        )
+class Records:
+    """The records of a range, each with the index of its first line in the range. Iterating raises InvalidInput.
 
+    Attributes:
+        suspicions: the first of each kind so far.
+    """
 
-def _has_later_rows(source: FileRange, table: Table) -> bool:
-    if source.end == source.file.size:
-        return False
-    blocks = source._replace(start=source.end, end=source.file.size).blocks()
-    try:
-        return not all(map(_is_blank, table.dialect.reader(line for block in blocks for line in block.lines)))
-    except _csv.Error:  # the task of that row reports it
-        return True
+    def __init__(self, source: FileRange, table: Table) -> None:
+        self.suspicions: dict[str, Suspicion] = {}
+        self._source = source
+        self._table = table
+        if not source.start:
+            self.suspicions.update((each.kind, each) for each in table.suspicions)
 
+    def suspect(self, kind: str, index: int, text: str) -> None:
+        self.suspicions.setdefault(kind, Suspicion(kind, self._source, index, text))
 
-def _problem(fields: list[str], table: Table) -> str | None:
-    """Say why a row that is not empty is no record of the table."""
-    names, header_line = table.names, table.header_line
-    title_advice = f"; if line {header_line} is a title, {_SKIP_ADVICE}" if header_line else ""
-    if fields[0].startswith("\ufeff"):
-        return "begins with a byte-order mark, as if files had been joined; pass the separate files"
-    width_min = max(position for position, name in enumerate(names, 1) if name is not None)
-    if not width_min <= len(fields) <= len(names):
-        header = f"the header in line {header_line}" if header_line else "columns="
-        return (
-            f"has {plural(len(fields), 'field')}, but {header} has {width_min}: {short_repr(fields)}. "
-            f"Correct the row or pass delimiter={title_advice}"
-        )
-    pairs = list(zip(names, fields, strict=False))
-    if header_line and all(field.strip() == (name or "") for name, field in pairs):
-        return "repeats the header, as if files had been joined; remove the line, or pass the separate files"
-    for number, (name, field) in enumerate(pairs, 1):
-        if name is None and field.strip(BLANK):
-            return f"has {short_repr(field)} in column {number}, which has no name. Name the column{title_advice}"
-    return None
+    def __iter__(self) -> Iterator[tuple[int, dict[str, Any]]]:
+        source = self._source
+        table = self._table
+        above = 0 if source.start else table.body_start
+        reader = table.dialect.reader(islice(_lines_of(source), above, None))
+        names: tuple[Any, ...] = table.names
+        width = -1 if None in names else len(names)
+        doubtful_starts = {"", names[0]}
+        index = above
+        try:
+            for fields in reader:
+                following = above + reader.line_num
+                if following > index + 1:
+                    self._check_quoted_line_ends(fields, index)
+                first = fields[0].strip(BLANK) if len(fields) == width else ""
+                if first not in doubtful_starts and first[0] != "\ufeff":
+                    yield index, dict(zip(names, fields))  # noqa: B905  (the lengths are equal, and `strict` is slow)
+                elif not _is_blank(fields):
+                    self._check_unusual(fields, index)
+                    yield index, self._unusual_record(fields, index)
+                index = following
+        except _csv.Error as error:
+            raise _unparsable(source.locate(index), error) from None
 
+    @property
+    def _title_advice(self) -> str:
+        if self._table.header_line is None:
+            return ""
+        return f"; if line {self._table.header_line} is a title or a comment, pass skip= or comment="
 
-def _check_quoted_line_ends(fields: list[str], table: Table, source: FileRange, index: int) -> None:
-    """Many TSV files have no quoting. In those, two stray quotes would join the rows between them."""
-    if table.dialect.delimiter == "\t" and table.dialect.quoted is None:
-        lines = [line for line in "\t".join(fields).split("\n") if line]
-        if len(lines) > 1 and all(line.count("\t") == len(fields) - 1 for line in lines):
-            raise InvalidInput(
-                f"{source.locate(index)}: quotes enclose lines that are also whole rows; pass quoted=False if quotes "
-                "are ordinary characters in this file, and otherwise quoted=True"
+    def _check_unusual(self, fields: list[str], index: int) -> None:
+        """Refuse a row with values beyond the last column, and note what else is odd about it."""
+        names = self._table.names
+        header_line = self._table.header_line
+        if len(fields) > len(names):
+            header = f"the header in line {header_line}" if header_line else "columns="
+            text = (
+                f"has {len(fields)} fields, but {header} has {len(names)}: {short_repr(fields)}. "
+                f"Correct the row, or pass delimiter= or columns={self._title_advice}"
             )
+            if not _is_blank(fields[len(names) :]):
+                raise InvalidInput(f"{self._source.locate(index)} {text}")
+            self.suspect("long", index, text)
+        if fields[0].startswith("\ufeff"):
+            self.suspect("joined", index, "begins with a byte-order mark, as if files had been joined")
+        elif header_line and [field.strip() for field in fields] == [name or "" for name in names[: len(fields)]]:
+            self.suspect("joined", index, "repeats the header, as if files had been joined; pass the separate files")
+        if len(fields) == 1 and any(names[1:]):
+            text = f"has only one field, {short_repr(fields[0])}, and is read as a record; if it is a note, "
+            self.suspect("note", index, text + _COMMENT_ADVICE)
+
+    def _unusual_record(self, fields: list[str], index: int) -> dict[str, str]:
+        """Fill a short row. A column without a name appears only in the records that have a value in it."""
+        names = self._table.names
+        record = {}
+        for number, (name, field) in enumerate(zip(names, chain(fields, repeat("")), strict=False), 1):
+            if name is not None:
+                record[name] = field
+            elif field.strip(BLANK):
+                key = f"column {number}"
+                if key in names:
+                    key = _unused_name(key, names)
+                record[key] = field
+                text = f"has {short_repr(field)} in a column without a name, whose key is {key!r}{self._title_advice}"
+                self.suspect("unnamed", index, text)
+        return record
+
+    def _check_quoted_line_ends(self, fields: list[str], index: int) -> None:
+        """Many TSV files have no quoting. In those, two stray quotes would join the rows between them."""
+        dialect = self._table.dialect
+        if dialect.delimiter == "\t" and dialect.quoted is None:
+            lines = [line for line in "\t".join(fields).split("\n") if line]
+            if len(lines) > 1 and all(line.count("\t") == len(fields) - 1 for line in lines):
+                text = (
+                    "begins one record whose quotes enclose whole rows; pass quoted=False if quotes are ordinary "
+                    "characters in this file, and otherwise quoted=True"
+                )
+                self.suspect("quotes", index, text)
+
+
+def rows_after(source: FileRange, table: Table, limit: int) -> list[list[str]] | None:
+    """Return the rows between a range and the end of its file, or None if there are more than `limit`."""
+    if source.end == source.file.size:
+        return []
+    reader = table.dialect.reader(_lines_of(source._replace(start=source.end, end=source.file.size)))
+    try:
+        rows = list(islice(filterfalse(_is_blank, reader), limit + 1))
+    except (_csv.Error, InvalidInput):  # the task of that row reports it
+        return None
+    if len(rows) > limit:
+        return None
+    return rows
 
 
 def _unparsable(where: str, error: Exception) -> InvalidInput:
@@ -348,6 +459,6 @@ def _is_blank(fields: list[str]) -> bool:
     return not "".join(fields).strip(BLANK)
 
 
-def _with_line_ends(lines: list[str]) -> list[str]:
-    """`csv` needs them, to keep those inside quotes."""
-    return [line + "\n" for line in lines]
+def _lines_of(source: FileRange) -> Iterator[str]:
+    """Return the lines of a range with their line ends, which `csv` needs to keep those inside quotes."""
+    return chain.from_iterable([line + "\n" for line in block.lines] for block in source.blocks())

@@ -28,6 +28,7 @@ from zcluster.mapreduce.groups import SMALL_BITS, SMALL_TYPES, VALUE_BYTES, Stor
 from zcluster.mapreduce.job import Job, Task
 from zcluster.mapreduce.keys import encode_key
 from zcluster.mapreduce.shuffle import Records, partition_of
+from zcluster.mapreduce.suspicions import Suspicion
 from zcluster.mapreduce.text import format_line
 
 KEY_BYTES: Final = 320
@@ -52,6 +53,7 @@ class Mapped(NamedTuple):
 
     size: int
     seconds: float
+    suspicions: tuple[Suspicion, ...] = ()
 
 
 class Reduced(NamedTuple):
@@ -78,15 +80,22 @@ class FunctionJob(Job):
     def map(self, split: Any, task: Task) -> Mapped:
         began = time.monotonic()
         buffer = _MapBuffer(self, task)
+        suspicions: dict[Suspicion, None] = {}
         if isinstance(split, Batch):
             buffer.map_items(split.items, split.locate)
         else:
             for block in split.blocks():
                 task.check()
-                buffer.map_items(block.items, block.locate)
+                suspicions.update(dict.fromkeys(block.suspicions))
+                try:
+                    buffer.map_items(block.items, block.locate)
+                except Exception as error:
+                    for each in block.suspicions:  # one of them may be the cause, and no result will carry them
+                        error.add_note(each.describe())
+                    raise
         buffer.combine()
         buffer.spill()
-        return Mapped(split.size, time.monotonic() - began)
+        return Mapped(split.size, time.monotonic() - began, tuple(suspicions))
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced:
         path, file = task.create(task.layout.results, "result")

@@ -125,7 +125,7 @@ class Lines:
 
 
 class Range(Protocol):
-    """A part of a file. Its blocks have the mapper's `items`, and can `locate` one of them."""
+    """A part of a file. Its blocks have the mapper's `items` and `suspicions`, and can `locate` an item."""
 
     @property
     def size(self) -> int: ...
@@ -177,6 +177,11 @@ class Block(NamedTuple):
     @property
     def items(self) -> list[str]:
         return self.lines
+
+    @property
+    def suspicions(self) -> tuple[()]:
+        """Only the blocks of `rows` have any."""
+        return ()
 
     def locate(self, index: int) -> str:
         """Name the file and the line number of `lines[index]`. This may read the file, so it is for errors only."""

@@ -18,11 +18,14 @@ import msgspec
 
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.mapreduce.batches import short_repr
-from zcluster.mapreduce.delimited import BLANK, Options, Table, read_records, read_table, record_ends
+from zcluster.mapreduce.delimited import BLANK, Options, Records, Table, read_table, record_ends, rows_after
 from zcluster.mapreduce.lines import FileRange, Lines, PathName, Split, choose_files, group_ranges
+from zcluster.mapreduce.suspicions import Reporter, Suspicion, is_labelled_total, label_like_a_total
 from zcluster.text.formatting import plural
 
 BLOCK_CHARACTERS: Final = 256 << 10
+NEAR_END_ROWS: Final = 10
+"""Totals are looked for among this many last rows of a file."""
 JSON_SUFFIXES: Final = (".jsonl", ".ndjson", ".json")
 _JSON_START: Final = re.compile(r'\s*(?:\[\s*)?(?:\{\s*["}]|[\[{]\s*$)')
 
@@ -34,6 +37,7 @@ def rows(
     delimiter: str | None = None,
     columns: Sequence[str] | None = None,
     skip: int | None = None,
+    comment: str | Sequence[str] | None = None,
     quoted: bool | None = None,
     drop_totals: bool | None = None,
     encoding: str = "utf-8",
@@ -41,17 +45,22 @@ def rows(
 ) -> Rows:
     """Return the records of CSV, TSV and JSON Lines files as dictionaries, for `map_reduce` or to iterate over.
 
-    The keys of a CSV or TSV record come from its file's header, and its values are strings. Empty rows are left out.
-    Reading a row or header that is malformed or ambiguous raises InvalidInput, which names the file and the line.
+    The first line of a CSV or TSV file is its header, unless `skip`, `comment` or `columns` says otherwise. Every other
+    row that is not empty is a record of strings, and a short one is filled with "". A suspicious line gives a
+    RuntimeWarning, and one that cannot be read raises InvalidInput; both name the file and the line.
+
+    A name that is used again gets ".1", ".2" and so on. A value in a column without a name gets a key like "column 3".
 
     Args:
         paths, encoding, errors: as for `lines`.
         delimiter: one character. By default each file shows whether it is a comma, a semicolon, a tab or a bar.
         columns: the names of the columns, for files without a header.
         skip: the number of lines above the header, or above the first record if there is no header. With it, even
-            with 0, the header may contain numbers and dates.
+            with 0, a header that resembles the data gives no warning.
+        comment: leave out each line that begins with this text, or with one of several, outside a quoted field.
         quoted: False if double quotes are ordinary characters, as in many TSV files. True if they certainly are not.
-        drop_totals: whether to leave out a file's last row if its first field is a word such as "Total".
+        drop_totals: True leaves out the rows at the end of a file whose first field is "Total", "Totals", "Grand total"
+            or "Sum". Unless it is False, any other row like a total among the last ten gives a warning.
     Raises: InvalidInput (a path or pattern matches no file, or an argument has a wrong value), WrongType.
     """
     if delimiter is not None and (not isinstance(delimiter, str) or len(delimiter) != 1 or delimiter in '"\r\n'):
@@ -61,7 +70,8 @@ def rows(
     for name, value in (("quoted", quoted), ("drop_totals", drop_totals)):
         if value is not None and not isinstance(value, bool):
             raise WrongType(f"{name} must be True, False or None, not {value!r}")
-    options = Options(delimiter, None if columns is None else _checked_columns(columns), skip, quoted, drop_totals)
+    names = None if columns is None else _checked_columns(columns)
+    options = Options(delimiter, names, skip, quoted, drop_totals, _checked_comments(comment))
     return Rows(choose_files("rows()", paths, encoding, errors), options)
 
 
@@ -72,6 +82,18 @@ def _checked_columns(columns: object) -> tuple[str, ...]:
     if not names or len(set(names)) < len(names):
         raise InvalidInput(f"columns must have one name for each column, all different, not {short_repr(columns)}")
     return names
+
+
+def _checked_comments(comment: object) -> tuple[str, ...]:
+    if comment is None:
+        return ()
+    starts = tuple(comment) if isinstance(comment, list | tuple) else (comment,)
+    texts = tuple(start for start in starts if isinstance(start, str))
+    if len(texts) < len(starts):
+        raise WrongType(f"comment must be a string or a list of strings, not {short_repr(comment)}")
+    if any(not text or "\n" in text or "\r" in text for text in texts):
+        raise InvalidInput(f"comment must be the first characters of a line, such as '#', not {short_repr(comment)}")
+    return texts
 
 
 class Rows:
@@ -90,8 +112,14 @@ class Rows:
         return f"<rows of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[Row]:
-        ranges = (RowRange(file, self._options) for file in self._lines.files())
-        return chain.from_iterable(block.items for each in ranges for block in each.blocks())
+        return chain.from_iterable(self._reported_blocks())
+
+    def _reported_blocks(self) -> Iterator[list[Row]]:
+        reporter = Reporter()
+        for file in self._lines.files():
+            for block in RowRange(file, self._options).blocks():
+                reporter.report(block.suspicions, stacklevel=2)
+                yield block.items
 
     @property
     def size(self) -> int:
@@ -108,13 +136,18 @@ class Rows:
         if len(parts) > 1 and _is_json(file, options):
             body_offset = next(file.raw_blocks(options.skip or 0), (file.end, b""))[0]
             table, ends = None, iter([part.start for part in parts if part.start > body_offset])
-        elif len(parts) > 1 and (table := read_table(file, options)) and file.has_own_byte(table.dialect.delimiter):
+        elif len(parts) > 1 and (table := read_table(file, options)) and _is_divisible(file, table):
             ends = record_ends(file, table, -(-file.end // len(parts)))
         else:
             yield RowRange(file, options)
             return
         for start, end in pairwise(chain([0], ends, [file.end])):
             yield RowRange(file._replace(start=start, end=end), options, table, is_json=table is None)
+
+
+def _is_divisible(file: FileRange, table: Table) -> bool:
+    """Return whether `record_ends` can find the delimiters and the comments in the file's bytes."""
+    return file.has_own_byte(table.dialect.delimiter) and "".join(table.dialect.comments).isascii()
 
 
 class RowRange(NamedTuple):
@@ -136,17 +169,23 @@ class RowRange(NamedTuple):
         """Raises: InvalidInput, which names the file and the line."""
         source, options = self.source, self.options
         if self.is_json or (self.table is None and _is_json(source, options)):
-            return _json_blocks(source, 0 if source.start else options.skip or 0)
+            return _json_blocks(source, 0 if source.start else options.skip or 0, options.comments)
         table = self.table or read_table(source, options)
         return iter(()) if table is None else _delimited_blocks(source, table, options.drop_totals)
 
 
 class RowBlock(NamedTuple):
-    """Consecutive records of a range, and for each the index of its first line in the range."""
+    """Consecutive records of a range.
+
+    Attributes:
+        line_indexes: for each record, the index of its first line in the range.
+        suspicions: about the range so far.
+    """
 
     items: list[Row]
     line_indexes: list[int]
     source: FileRange
+    suspicions: tuple[Suspicion, ...] = ()
 
     def locate(self, index: int) -> str:
         """Name the file and the line of `items[index]`. This may read the file, so it is for errors only."""
@@ -154,15 +193,51 @@ class RowBlock(NamedTuple):
 
 
 def _delimited_blocks(source: FileRange, table: Table, drop_totals: bool | None) -> Iterator[RowBlock]:
-    block, room = RowBlock([], [], source), BLOCK_CHARACTERS
-    for index, row in read_records(source, table, drop_totals):
-        block.items.append(row)
-        block.line_indexes.append(index)
+    """Yield the records of a range. The last few wait for the last block, because they may be totals."""
+    records = Records(source, table)
+    items: list[Row] = []
+    indexes: list[int] = []
+    room = BLOCK_CHARACTERS
+    for index, row in records:
+        items.append(row)
+        indexes.append(index)
         room -= len("".join(row.values())) + 8 * len(row)
-        if room < 0:
-            yield block
-            block, room = RowBlock([], [], source), BLOCK_CHARACTERS
-    yield block
+        if room < 0 and len(items) > NEAR_END_ROWS:
+            yield RowBlock(items[:-NEAR_END_ROWS], indexes[:-NEAR_END_ROWS], source, tuple(records.suspicions.values()))
+            items = items[-NEAR_END_ROWS:]
+            indexes = indexes[-NEAR_END_ROWS:]
+            room = BLOCK_CHARACTERS
+    block = RowBlock(items, indexes, source)
+    if drop_totals is not False:
+        _handle_totals(block, table, records, bool(drop_totals))
+    yield block._replace(suspicions=tuple(records.suspicions.values()))
+
+
+def _handle_totals(block: RowBlock, table: Table, records: Records, drop: bool) -> None:
+    """Examine the file's last rows among a range's last block: drop the totals that end it, and suspect the others."""
+    if not any(label_like_a_total(list(row.values())) for row in block.items[-NEAR_END_ROWS:]):
+        return
+    later = rows_after(block.source, table, NEAR_END_ROWS - 1)
+    if later is None:
+        return
+    first_near = max(0, len(block.items) + len(later) - NEAR_END_ROWS)
+    if drop and all(map(is_labelled_total, later)):
+        while len(block.items) > first_near and is_labelled_total(list(block.items[-1].values())):
+            block.items.pop()
+            block.line_indexes.pop()
+    for row, index in zip(block.items[first_near:], block.line_indexes[first_near:], strict=True):
+        fields = list(row.values())
+        if label := label_like_a_total(fields):
+            advice = "skip it in your code"
+            if is_labelled_total(fields) and not drop:
+                advice = "pass drop_totals=True"
+            elif label == fields[0]:
+                advice = "pass comment= with its first characters"
+            text = (
+                f"may be a row of totals ({short_repr(label)}), but is read as a record. To leave it out, {advice}; "
+                "drop_totals=False ends this warning"
+            )
+            records.suspect("totals", index, text)
 
 
 # -- JSON Lines -------------------------------------------------------------------------------------------------------
@@ -173,15 +248,16 @@ def _is_json(file: FileRange, options: Options) -> bool:
     if options.delimiter is not None or options.columns is not None:
         return False
     lines = islice(chain.from_iterable(block.lines for block in file.blocks()), options.skip, None)
-    return bool(_JSON_START.match(next((line for line in lines if line.strip(BLANK)), "")))
+    contents = (line for line in lines if line.strip(BLANK) and not line.startswith(options.comments))
+    return bool(_JSON_START.match(next(contents, "")))
 
 
-def _json_blocks(source: FileRange, skip: int) -> Iterator[RowBlock]:
+def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Iterator[RowBlock]:
     decode = msgspec.json.Decoder(dict).decode
     for lines in source.blocks():
         block = RowBlock([], [], source)
         for index, line in enumerate(lines.lines, lines.first):
-            if index < skip:
+            if index < skip or (comments and line.startswith(comments)):
                 continue
             try:
                 row = decode(line)

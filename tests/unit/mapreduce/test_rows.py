@@ -40,6 +40,7 @@ def read(rows):
     """Return the rows, which must be the same whole and in splits of any size."""
     whole = list(rows)
     for size in (1, 9, 10_000):
+        assert not any(block.suspicions for block in blocks(rows, size))
         assert [row for block in blocks(rows, size) for row in block.items] == whole
     return whole
 
@@ -94,9 +95,17 @@ def test_every_form_of_a_file_gives_the_same_rows(rows_of, form):
         ('{"a": Infinity, "b": "\\ud800\u2028"}', {}, [{"a": math.inf, "b": "\ud800\u2028"}]),
         (CLEAN + "Total,,7\n,,\n\n", {"drop_totals": True}, ROWS),
         ("a,b\nTotal,1\n", {"drop_totals": False}, [{"a": "Total", "b": "1"}]),
-        ("a,b\nsum,1\n\nx,2\n", {"drop_totals": True}, [{"a": "sum", "b": "1"}, {"a": "x", "b": "2"}]),
+        (CLEAN + "Total,,7\nGrand Total,,7\nSource: us\n", {"drop_totals": True, "comment": "Source"}, ROWS),
+        ("a,b\nTotal,1\n" + "x,2\n" * 10, {}, [{"a": "Total", "b": "1"}] + [{"a": "x", "b": "2"}] * 10),
+        ("a,b\nSummer,1\nTotally,2\n", {}, [{"a": "Summer", "b": "1"}, {"a": "Totally", "b": "2"}]),
+        ("a,2024-01,0-14,65+,Q1\nx,1,2,3,4\n", {}, [{"a": "x", "2024-01": "1", "0-14": "2", "65+": "3", "Q1": "4"}]),
+        ("a;b;c\n1;2\n3;4;5\n", {}, [{"a": "1", "b": "2", "c": ""}, {"a": "3", "b": "4", "c": "5"}]),
+        ('# 5" disk, "a\n' + CLEAN.replace("3\n", '3\n#,"b\n') + "#", {"comment": "#"}, ROWS),
+        ('a,b\n"x\n#y",#1\n// z\n2,3\n', {"comment": ["#", "//"]}, [{"a": "x\n#y", "b": "#1"}, {"a": "2", "b": "3"}]),
+        ('a,b\n§,"x\n1,2\n', {"comment": "§"}, [{"a": "1", "b": "2"}]),
+        ("# exported\n" + JSON_LINES + "# end\n", {"comment": "#"}, ROWS),
     ],
-    ids=range(22),
+    ids=range(30),
 )
 def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
     assert read(rows_of(data, **options)) == expected
@@ -106,36 +115,79 @@ def test_unusual_files_are_read_as_written(rows_of, data, options, expected):
     ("data", "options", "message"),
     [
         ("Sales\n\n" + CLEAN, {}, r"line 1 \('Sales'\) has one field.*skip="),
-        ("\nSales\n" + with_delimiter(";"), {}, r"line 2 \('Sales'\) has one field.*skip="),
-        ("Sales,,\n" + CLEAN, {}, "line 2 has 'note' in column 2.*if line 1 is a title"),
+        ("\n# Sales\n" + CLEAN, {}, r"line 2 \('# Sales'\) has one field.*comment="),
+        ("Sales\na\tb\n", {"name": "file.tsv"}, r"line 1 \('Sales'\) has one field.*skip="),
         ("Sales, north\n" + CLEAN, {}, "line 2 has 3 fields, but the header in line 1 has 2.*skip="),
-        ("Oslo,3\nBern,4\n", {}, "line 1 may be a record.*columns="),
         ("a;b, c\n1;2,5\n", {}, "line 1 can be divided in several ways; pass delimiter=',' or delimiter=';'"),
-        ("a,b,a\n1,2,3\n", {}, "line 1: 2 columns are named 'a'"),
-        (CLEAN + "Bern,x\n", {}, "line 5 has 2 fields"),
-        (CLEAN + "Bern,x,y,\n", {}, "line 5 has 4 fields"),
-        (CLEAN + CLEAN, {}, "line 5 repeats the header"),
-        (CLEAN + "\ufeff" + CLEAN, {}, "line 5 begins with a byte-order mark"),
+        (CLEAN + "Bern,x,y,z\n", {}, "line 5 has 4 fields"),
         (CLEAN + 'Bern,"x,1\nRome,y,2\n', {}, "line 5: .*a quote is never closed"),
         (CLEAN + 'Bern,"x\\"y",1\n', {}, "line 5: .*text follows the closing quote"),
         ('"a,b\n1,2\n', {}, "line 1: .*a quote is never closed"),
-        ('a\tb\n"x\t1\ny"\t2\n', {}, "line 2: .*quoted=False"),
-        (CLEAN, {"columns": ["city", "note", "units"]}, "line 1 is a header"),
         (CLEAN.encode("cp1252"), {}, r"line 4: .*encoding=.* to rows\(\)"),
         (JSON_LINES + '{"city": "Be', {}, "line 3 is not valid JSON"),
         (JSON_LINES + "[1]\n", {}, "line 3 is not a JSON object"),
         (JSON_LINES + "[" * 100_000, {}, "line 3 (cannot be loaded|is not valid JSON)"),
         (json.dumps(ROWS, indent=2), {}, "line 1 is not valid JSON.*jq"),
         ("Sales\n" + JSON_LINES, {"name": "file.jsonl"}, "line 1 is not valid JSON"),
-        (CLEAN + "TOTAL:,,7\n\n,,\n", {}, "line 5 may be a row of totals"),
     ],
-    ids=range(23),
+    ids=range(15),
 )
-def test_what_could_be_misread_is_an_error_that_names_the_line(rows_of, data, options, message):
+def test_what_cannot_be_read_is_an_error_that_names_the_line(rows_of, data, options, message):
     rows = rows_of(data, **options)
     for size in (5, 1_000_000) if len(data) < 1000 else (50_000,):
         with pytest.raises(zcluster.InvalidInput, match=f"{rows.paths[0]}, {message}"):
             blocks(rows, size)
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "message", "last"),
+    [
+        ("Oslo,3\nBern,4\n", {}, "line 1 is read as the header.*columns=", {"Oslo": "Bern", "3": "4"}),
+        ('tea,$3.50\ncake,"$1,200"\n', {}, "line 1 is read as the header", {"tea": "cake", "$3.50": "$1,200"}),
+        ("9:30 AM,in\n5:00 PM,out\n", {}, "line 1 is read as the header", {"9:30 AM": "5:00 PM", "in": "out"}),
+        ("Ann,yes\nBob,yes\n", {}, "line 1 is read as the header", {"Ann": "Bob", "yes": "yes"}),
+        ("# by Ann, today\na, b\n", {}, "line 1 .*comment='#'", {"# by Ann": "a", "today": "b"}),
+        ("\nSales\na;b\n", {}, "line 2 has one field.*skip=", {"Sales": "a;b"}),
+        ("Sales,\na,b\n", {}, "line 2 has 'b' in a column without a name.*title", {"Sales": "a", "column 2": "b"}),
+        ("a,a,a.1\n1,2,3\n", {}, "line 1 names several columns 'a'", {"a": "1", "a.2": "2", "a.1": "3"}),
+        ("a,b\n1,2\n3,4,\n", {}, "line 3 has 3 fields", {"a": "3", "b": "4"}),
+        ("a,b\n1,2\nSource: us\n", {}, "line 3 has only one field.*comment=", {"a": "Source: us", "b": ""}),
+        ("1\n2;3\n", {"columns": ["a", "b"]}, "line 1 has only one field", {"a": "2", "b": "3"}),
+        (CLEAN + CLEAN + CLEAN, {}, "line 5 repeats the header", ROWS[-1]),
+        (CLEAN + "\ufeff" + CLEAN, {}, "line 5 begins with a byte-order mark", ROWS[-1]),
+        ('a\tb\n"x\t1\ny"\t2\n', {}, "line 2 .*quoted=False", {"a": "x\t1\ny", "b": "2"}),
+        (CLEAN, {"columns": ["city", "note", "units"]}, "line 1 looks like a header", ROWS[-1]),
+        ("a,b\nTOTAL:,7\n\n,\n", {}, "line 2 may be a row of totals.*drop_totals=True", {"a": "TOTAL:", "b": "7"}),
+        ("a,b\nTotal sales,7\n", {"drop_totals": True}, "line 2 .*comment=", {"a": "Total sales", "b": "7"}),
+        ("a,b\n,Oslo total\n" + "x,2\n" * 9, {}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
+        ("a,b\nsum,1\n\nx,2\n", {"drop_totals": True}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
+    ],
+    ids=range(19),
+)
+def test_what_looks_suspicious_is_read_with_one_warning_that_names_the_line(rows_of, data, options, message, last):
+    rows = rows_of(data, **options)
+    with pytest.warns(RuntimeWarning, match=f"{rows.paths[0]}, {message}") as caught:
+        whole = list(rows)
+    assert whole[-1] == last
+    assert [warning.filename for warning in caught] == [__file__]
+    for size in (1, 9):
+        divided = blocks(rows, size)
+        assert [row for block in divided for row in block.items] == whole
+        assert next(each.describe() for block in divided for each in block.suspicions) == str(caught[0].message)
+
+
+def test_totals_are_dropped_wherever_a_block_ends(rows_of, monkeypatch):
+    monkeypatch.setattr("zcluster.mapreduce.rows.BLOCK_CHARACTERS", 1)
+    assert len(read(rows_of("a,b\n" + "x,1\n" * 25 + "Total,25\nGrand total,25\n", drop_totals=True))) == 25
+
+
+def test_many_files_with_the_same_fault_give_few_warnings(rows_of, tmp_path):
+    for number in range(12):
+        rows_of("a,b\nTotal,1\n", f"{number}.csv")
+    with pytest.warns(RuntimeWarning) as caught:
+        assert len(list(zcluster.rows(tmp_path))) == 12
+    assert len(caught) == 10
+    assert "Further files are not reported" in str(caught[-1].message)
 
 
 def test_splits_agree_with_the_csv_module_on_records_and_their_lines(rows_of, monkeypatch):
@@ -190,7 +242,16 @@ def test_a_long_field_is_read_without_changing_the_limit_of_the_csv_module(rows_
 
 @pytest.mark.parametrize(
     "options",
-    [{"delimiter": "\\t"}, {"skip": -1}, {"skip": True}, {"columns": "ab"}, {"columns": ["a", "a"]}, {"quoted": '"'}],
+    [
+        {"delimiter": "\\t"},
+        {"skip": -1},
+        {"skip": True},
+        {"columns": "ab"},
+        {"columns": ["a", "a"]},
+        {"quoted": '"'},
+        {"comment": ""},
+        {"comment": True},
+    ],
 )
 def test_wrong_arguments_are_refused_at_the_call(rows_of, options):
     with pytest.raises((zcluster.InvalidInput, zcluster.WrongType), match=next(iter(options))):
