@@ -30,6 +30,15 @@ os.environ.pop("FORCE_COLOR", None)
 if len(os.path.realpath(tempfile.gettempdir())) > len("/private/tmp"):
     tempfile.tempdir = os.environ["TMPDIR"] = os.path.realpath("/tmp")
 
+# No library that a test starts reports to its maker.
+os.environ.update(
+    DO_NOT_TRACK="1",
+    HF_HUB_DISABLE_TELEMETRY="1",
+    ORT_DISABLE_TELEMETRY="1",
+    RAY_USAGE_STATS_ENABLED="0",
+    SE_AVOID_STATS="true",
+)
+
 # No test is judged by the speed of the machine, and each run draws the same examples.
 settings.register_profile(
     "repeatable", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True, database=None
