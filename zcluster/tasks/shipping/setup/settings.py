@@ -191,7 +191,7 @@ on it. Otherwise the setting is requested."""
 ON_REQUEST: Final = frozenset(
     (
         *("thread limits", "NumPy seed", "pandas options", "Matplotlib settings", "Dask configuration"),
-        *("PyTorch threads", "PyTorch default type", "PyTorch gradient mode"),
+        *("PyTorch threads", "PyTorch gradient mode"),
         *("codec error handler", "codec search function", "signal handler", "translation"),
     )
 )
@@ -282,6 +282,7 @@ _DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
     "NumPy error handling": lambda value: (
         value == {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
     ),
+    "PyTorch default type": lambda value: str(value) == "torch.float32",
     "NumPy print options": lambda value: value == _PRINT_DEFAULTS,
     "scikit-learn settings": lambda value: value == getattr(sys.modules.get("sklearn._config"), "_global_config", None),
 }
