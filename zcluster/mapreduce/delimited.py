@@ -172,8 +172,10 @@ def read_table(source: FileRange, options: Options) -> Table | None:
     else:
         names, header_line, body_start, body = options.columns, None, above, sample.rows
     texts = _header_suspicions(sample, names, options)
-    if len(names) == 1 and not delimiter:
+    if not delimiter and len(names) == 1:
         texts.update(_one_column_suspicions(samples))
+    elif not delimiter and options.columns is None:
+        texts.update(_delimiter_suspicions(samples, sample))
     suspicions = tuple(Suspicion(kind, source, above + sample.start, text) for kind, text in texts.items())
     if len(body) > 1 and all(len(row) == len(names) + 1 and _is_blank(row[-1:]) for row in body):
         names = (*names, None)  # a delimiter ends each row
@@ -239,6 +241,16 @@ def _one_column_suspicions(samples: list[_Sample]) -> dict[str, str]:
                 f"If it is a title, {_SKIP_ADVICE}; otherwise pass a delimiter= that the file does not contain"
             )
             return {"title": text}
+    return {}
+
+
+def _delimiter_suspicions(samples: list[_Sample], chosen: _Sample) -> dict[str, str]:
+    """Return the doubt about the delimiter, if another gives more columns and lost only because of short rows."""
+    for each in samples:
+        if each.error is None and each.width > chosen.width and all(1 < len(row) <= each.width for row in each.rows):
+            ours = chosen.dialect.delimiter
+            theirs = each.dialect.delimiter
+            return {"delimiter": f"is divided at {ours!r}, but {theirs!r} would give more columns; pass delimiter="}
     return {}
 
 

@@ -75,7 +75,7 @@ def name_like_a_value(names: list[str], rows: list[list[str]]) -> str | None:
         names: the fields of the header.
         rows: the first records. A repetition of the header among them has its own warning.
     """
-    rows = [row for row in rows if [field.strip() for field in row[1:]] != names[1:] or len(names) == 1]
+    rows = [row for row in rows if [field.lstrip("\ufeff").strip() for field in row] != names]
     numbers = [name for name in names if name.isdecimal()]
     is_series = all(map(_YEAR.fullmatch, numbers)) or numbers == [str(number) for number in range(len(numbers))]
     for position, name in enumerate(names):

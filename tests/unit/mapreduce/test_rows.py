@@ -161,8 +161,9 @@ def test_what_cannot_be_read_is_an_error_that_names_the_line(rows_of, data, opti
         ("a,b\nTotal sales,7\n", {"drop_totals": True}, "line 2 .*comment=", {"a": "Total sales", "b": "7"}),
         ("a,b\n,Oslo total\n" + "x,2\n" * 9, {}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
         ("a,b\nsum,1\n\nx,2\n", {"drop_totals": True}, "line 2 may be a row of totals", {"a": "x", "b": "2"}),
+        ("a,b;c;d\n1,2;3\n", {}, "line 1 is divided at ','.*delimiter=", {"a": "1", "b;c;d": "2;3"}),
     ],
-    ids=range(19),
+    ids=range(20),
 )
 def test_what_looks_suspicious_is_read_with_one_warning_that_names_the_line(rows_of, data, options, message, last):
     rows = rows_of(data, **options)
