@@ -210,6 +210,11 @@ RIGHT = {
         mimetypes.add_type("text/x-mine" * count(), ".mine")
         def look(): return mimetypes.guess_type("a.mine"), mimetypes.guess_extension("text/x-mine")
     """,
+    "Dask's configuration": """
+        from dask import config
+        config.set({"shop.size": count()})
+        def look(): return config.get("shop.size")
+    """,
     "codecs": """
         import codecs, gc
         gc.freeze()

@@ -130,6 +130,11 @@ def _read_plot_settings(matplotlib: Any) -> dict[str, Any]:
     return {name: value for name, value in dict.items(matplotlib.rcParams) if type(value) is not object}
 
 
+def _read_dask(config: Any) -> dict[str, Any]:
+    """Return a copy, because the library's own dictionary would be pickled as a reference to the runner's."""
+    return dict(config.merge(config.config))
+
+
 def _torch_setting(reader: str, writer: str) -> Setting:
     return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
 
@@ -156,7 +161,7 @@ SETTINGS: Final = {
     "PyTorch threads": _torch_setting("get_num_threads", "set_num_threads"),
     "PyTorch default type": _torch_setting("get_default_dtype", "set_default_dtype"),
     "PyTorch gradient mode": _torch_setting("is_grad_enabled", "set_grad_enabled"),
-    "Dask configuration": Setting("dask.config", lambda m: m.config, lambda m, v: m.update(m.config, v), early=False),
+    "Dask configuration": Setting("dask.config", _read_dask, lambda m, v: m.update(m.config, v), early=False),
 }
 REGISTRIES: Final = {
     "SQLite adapter": Registry("sqlite3", registries.read_adapters, registries.write_adapter),
