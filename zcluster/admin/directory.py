@@ -176,15 +176,12 @@ def _sync_parents(path: Path) -> None:
 
 
 def _make_keys(path: Path) -> None:
-    """Create the key pair as two Z85 lines: public, secret. Only the cluster's processes can read it."""
+    """Create or replace the key pair, as two Z85 lines: public, secret. Its directory must be private."""
     import zmq
 
     public, secret = zmq.curve_keypair()
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(public + b"\n" + secret + b"\n")
-        file.flush()
-        platform.sync(file.fileno())
-    config.sync_directory(path.parent)
+    config.write_durably(path, public + b"\n" + secret + b"\n")  # a new file: a former member may have the old one open
+    path.chmod(0o600)
 
 
 def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
@@ -303,11 +300,12 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
         for of_last_run in ("owner", "wishes"):
             (spec.path / "run" / of_last_run).unlink(missing_ok=True)
         if prepared.settings.transport == "tcp":
-            if spec.settings.transport != "tcp":
-                _make_keys(spec.path / "keys" / "cluster.key")
             prepared = msgspec.structs.replace(prepared, ports=allocate(prepared))
         if spec.settings.group:  # closed first: an interruption must not leave the previous group admitted
             _set_group(spec.path, "")
+        # Programs keep the keys in memory. New keys come before the new group is saved, so no interruption skips them.
+        if settings.transport == "tcp" and (spec.settings.transport != "tcp" or settings.group != spec.settings.group):
+            _make_keys(spec.path / "keys" / "cluster.key")
         if not config.is_saved(prepared):
             save_spec(prepared)
         if settings.group:

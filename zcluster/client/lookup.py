@@ -122,12 +122,14 @@ def find_successor(spec: ClusterSpec) -> ClusterSpec | None:
 def why_silent(spec: ClusterSpec) -> str:
     """Explain from the cluster's files why no node answers, with the remedy. Return "" if they do not show it."""
     try:
-        nodes = load_spec(spec.directory).nodes
+        fresh = load_spec(spec.directory)
     except NotRunning as error:
         return f"{str(error)[0].upper()}{str(error)[1:]}"
     except (Error, OSError):
         return ""
-    if any((spec.path / "run" / f"{node.name}.json").exists() for node in nodes):  # `down` removes them
+    if fresh.settings.transport == "tcp" and fresh.settings.group != spec.settings.group:
+        return f"Cluster {spec.name!r} got new keys when its group was changed; restart this program"
+    if any((spec.path / "run" / f"{node.name}.json").exists() for node in fresh.nodes):  # `down` removes them
         return ""
     return f"Cluster {spec.name!r} is stopped; start it: {command(spec.path)} up"
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -12,6 +14,7 @@ import pytest
 
 from zcluster import platform
 from zcluster.admin import directory, lifecycle
+from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, NodeSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning, PathTooLong
 from zcluster.system import ports
@@ -25,6 +28,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(tmp_path))
     return tmp_path / "home"
+
+
+@pytest.fixture
+def short_sockets(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The sockets of a shared cluster need a shorter path than a test's directory may have."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as sockets:
+        monkeypatch.setenv("ZCLUSTER_SOCKETS", sockets)
+        yield
 
 
 def test_creation_is_private_and_described(home: Path) -> None:
@@ -226,7 +237,9 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
     spec = directory.create("one", settings)
     with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2$"):
         directory.refuse_differences(spec, {"workers": (1, 2)}, running=True)
-    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* config set durability none"):
+    with pytest.raises(
+        Conflict, match=r"is running.*workers is 1, not 2; to change that: .* config set durability none"
+    ):
         directory.refuse_differences(spec, {"workers": (1, 2), "durability": ("fsync", "none")}, running=True)
 
 
@@ -266,3 +279,19 @@ def test_ports_of_joining_node() -> None:
     assert {name: found[name] for name in spec.ports} == spec.ports, "they are in use, by us"
     assert set(found) - set(spec.ports) == {"n2.peer", "n2.client", "n2.snapshot"}
     assert len(set(found.values())) == len(found)
+
+
+def test_changing_the_group_replaces_the_keys_that_former_members_hold(short_sockets: None) -> None:
+    shared = directory.create("one", make_settings(transport="tcp", group=str(os.getegid())))
+    key_file = shared.path / "keys" / "cluster.key"
+    with key_file.open("rb") as kept_open:
+        old_keys = key_file.read_bytes()
+        shared = directory.prepare_start(shared, {})
+        assert key_file.read_bytes() == old_keys
+
+        private = directory.prepare_start(shared, {"group": ""})
+
+        assert Security.load(private).secret not in old_keys
+        assert kept_open.read() == old_keys
+    assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
+    assert "new keys" in why_silent(shared)
