@@ -302,6 +302,8 @@ def _show_enqueued(app: App, client: Client, job: Job[Any], function: str, wait:
         app.show(escape(job.id))
     if not is_deployed(client, job.queue, function):
         app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
+    elif any(info.paused for info in client.jobs.queues() if info.name == job.queue):
+        app.say(f"The job waits, because its queue is paused; to go on: {app.command} jobs resume {job.queue}")
     if not wait:
         return 0
     app.say(escape(f"Waiting for job {job.id}"))

@@ -58,10 +58,10 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
         """See Job.retry."""
         return await run_async(self._client.kv, calls.retry(self._handle))
 
-    async def send(self, name: str, value: object = True) -> bool:
+    async def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """See Job.send."""
         kv = self._client.kv
-        return await run_async(kv, calls.send(self._handle, name, value, kv.backend.settings.value_bytes_max))
+        return await run_async(kv, calls.send(self._handle, name, value, id, kv.backend.settings.value_bytes_max))
 
 
 class AsyncJobs(BaseJobs[HasKV]):

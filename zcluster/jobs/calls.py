@@ -286,13 +286,16 @@ def retry(job: Handle) -> Steps[bool]:
     return _update(job, decide)
 
 
-def send(job: Handle, name: str, value: object, value_bytes_max: int) -> Steps[bool]:
+def send(job: Handle, name: str, value: object, message_id: str | None, value_bytes_max: int) -> Steps[bool]:
     """Leave a value for `Run.receive`. Return False if it comes too late."""
     options.checked_name("the name of a signal", name)
+    if message_id is not None:
+        options.checked_name("the id of a value", message_id)
     message = PLAIN.encode(value, f"the value of the signal {name!r}")
     check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
     stored = yield from _load(job)
-    if stored.record.state in ("done", "cancelled"):
-        return False
     keys = QueueKeys(job.queue)
-    return (yield from messages.send(keys, keys.data(job.id, stored.record), name, message))
+    data = keys.data(job.id, stored.record)
+    if stored.record.state in ("done", "cancelled"):
+        return message_id is not None and (yield from messages.was_sent(data, name, message_id))
+    return (yield from messages.send(keys, data, name, message, message_id))

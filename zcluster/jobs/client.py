@@ -151,20 +151,22 @@ class Job(BaseJob["Client"], Generic[T]):
         """
         return run(self._client.kv, calls.retry(self._handle))
 
-    def send(self, name: str, value: object = True) -> bool:
+    def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """Give a plain value to the job's `Run.receive(name)`. The values of one name are received in order.
 
         A value that the job does not receive stays in its `info().unreceived`.
 
+        Args:
+            id: makes the call safe to repeat. A further value with the same name and id is dropped, and returns True.
         Returns:
             False if the value comes too late: the job is done or cancelled, or its only `receive` of this name has
             timed out.
         Raises:
             WrongType, TooLarge: the value cannot be stored.
-            Unknown: the value may have been stored, so the job may receive it twice if you send it again.
+            Unknown: the value may have been stored. Send it again only if it has an id.
         """
         kv = self._client.kv
-        return run(kv, calls.send(self._handle, name, value, kv.backend.settings.value_bytes_max))
+        return run(kv, calls.send(self._handle, name, value, id, kv.backend.settings.value_bytes_max))
 
     def __reduce__(self) -> tuple[type[Self], tuple[Client, Handle]]:
         return type(self), (self._client, Handle(self.queue, self.id, self._handle.directory))

@@ -2,6 +2,7 @@
 
     message/NAME              the first value, until it is received
     later-message/NAME<tab>N  each further value. N begins with the store's revision, so keys sort in sending order
+    message-id/NAME<tab>ID    exists once a value has been sent with this id
     repeated/NAME             exists once the workflow has found no value in a second or later `receive`
     step/NAME                 the result of the first `receive`; that of the Nth is in step/NAME<tab>N
 
@@ -14,7 +15,7 @@ Each send also sets the job's signal for that name, which wakes it. A workflow d
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from functools import partial
 
 from zcluster.coordination.steps import Steps, current_revision
 from zcluster.jobs import records
@@ -22,6 +23,7 @@ from zcluster.jobs.journal import LOGGER, Journal, step_write
 from zcluster.jobs.overview import listing, read
 from zcluster.jobs.records import DataKeys, QueueKeys
 from zcluster.jobs.request import CLOCK
+from zcluster.jobs.room import transact
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import NONE
 
@@ -49,38 +51,39 @@ def unreceived(data: DataKeys, values: Mapping[str, bytes]) -> dict[str, list[by
 
 
 # -- sending ----------------------------------------------------------------------------------------------------------
-def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes) -> Steps[bool]:
+def was_sent(data: DataKeys, name: str, message_id: str) -> Steps[bool]:
+    """Return whether a value with this name and id has been stored."""
+    return (yield from read(_id_key(data, name, message_id))) is not None
+
+
+def _id_key(data: DataKeys, name: str, message_id: str) -> str:
+    return f"{data.message_ids}{name}\t{message_id}"
+
+
+def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes, message_id: str | None) -> Steps[bool]:
     """Add a value to a job's queue for this name. The job's record is the fence of its run, and stays as it is.
 
+    Args:
+        message_id: nothing is added if a value of this name has had the same id.
     Returns:
         False if the workflow's only `receive` of this name has timed out.
     """
     signal = keys.signal(data.ref, records.sent_signal(name))
+    id_writes = []
+    if message_id is not None:
+        id_writes.append(Write(_id_key(data, name, message_id), None, b""))
 
-    def store_first(kv: Any, timeout: float) -> Any:
-        transaction = kv.transaction()
-        transaction.compare(data.steps + name, None)
-        transaction.compare(data.messages + name, None)
-        transaction.put(data.messages + name, message)
-        transaction.put(signal, b"")
-        return transaction.commit(timeout)
-
-    if (yield store_first):
+    unanswered = Write(data.steps + name, None, None, is_check=True)
+    first = Write(data.messages + name, None, message, others=((signal, b""),))
+    if (yield partial(transact, [unanswered, first, *id_writes])):
         return True
     # The signal is read first, because a workflow writes `repeated` when it deletes the signal.
     if (yield from read(signal)) is None and (yield from read(data.repeated + name)) is None:
         return False
     revision = yield from current_revision()
     key = f"{data.later_messages}{name}\t{revision:016x}{CLOCK.read():016x}{CLOCK.process}"
-
-    def store_later(kv: Any, timeout: float) -> Any:
-        transaction = kv.transaction()
-        transaction.put(key, message)
-        transaction.put(signal, b"")
-        return transaction.commit(timeout)
-
-    yield store_later
-    return True
+    yield partial(transact, [Write(key, None, message, others=((signal, b""),)), *id_writes])
+    return True  # the key is new, so only the id can have failed the transaction
 
 
 # -- receiving --------------------------------------------------------------------------------------------------------

@@ -428,7 +428,7 @@ class DataKeys:
         outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child. See
             also `child_retries`.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
-        messages, later_messages, repeated: the values of `Job.send`; see `messages`.
+        messages, later_messages, repeated, message_ids: the values of `Job.send`; see `messages`.
     """
 
     def __init__(self, queue: str, ref: str) -> None:
@@ -446,3 +446,4 @@ class DataKeys:
         self.messages = prefix + "message/"
         self.later_messages = prefix + "later-message/"
         self.repeated = prefix + "repeated/"
+        self.message_ids = prefix + "message-id/"

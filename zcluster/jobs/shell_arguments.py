@@ -2,23 +2,25 @@
 
 The command parses each argument as JSON if it can, and does not import the function. So the text travels beside the
 value, and the process that has the function chooses: it takes the text if that matches the parameter's annotation and
-the value does not. A job stores the texts in its record:
+the value does not, or if the parameter is a Decimal. A job stores the texts in its record:
 
     texts: [[text or None for each positional argument, ...], {keyword: text, ...}]
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.errors import WrongType
 from zcluster.jobs.values import PLAIN, UNTYPED, Converter, decode_plain, signature_of
 
 ANNOTATED_ATTRIBUTE: Final = "__zcluster_annotated__"
 """The attribute of a wrapper without annotations that holds the function whose annotations apply."""
+_MISMATCH: Final = object()
 
 
 class ShellArgument(NamedTuple):
@@ -47,28 +49,32 @@ def choose(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[st
 def _choose_one(converter: Converter, argument: object) -> Any:
     if type(argument) is not ShellArgument:
         return argument
-    if _is_mismatch(converter, argument.value) and not _is_mismatch(converter, argument.text):
+    decoded = _try_decode(converter, 1 if _is_huge(argument.value) else argument.value)
+    if isinstance(decoded, Decimal):  # a float has lost digits
+        return argument.text
+    if decoded is _MISMATCH and _try_decode(converter, argument.text) is not _MISMATCH:
         return argument.text
     return argument.value
 
 
-def _is_mismatch(converter: Converter, value: object) -> bool:
+def _try_decode(converter: Converter, value: object) -> object:
+    """Return a value as its parameter would get it, or _MISMATCH if it does not match the annotation."""
     try:
-        converter.decode(msgspec.msgpack.encode(value))
+        return converter.decode(msgspec.msgpack.encode(value))
     except (msgspec.ValidationError, OverflowError):
-        return True
+        return _MISMATCH
     except Exception:  # from the checks of a class; the real decoding reports it
-        return False
-    return False
+        return None
+
+
+def _is_huge(value: object) -> bool:
+    """Return whether this is an integer that MessagePack cannot hold, such as the number of a SIM card."""
+    return type(value) is int and not -(2**63) <= value < 2**64
 
 
 # -- in a job's record ------------------------------------------------------------------------------------------------
 def split(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Call, bytes]:
-    """Return a call with the value of each ShellArgument, and the encoded texts. Those are empty if it has none.
-
-    Raises:
-        WrongType: a value cannot be stored.
-    """
+    """Return a call with the value of each ShellArgument, and the encoded texts. Those are empty if it has none."""
     if ShellArgument not in map(type, (*args, *kwargs.values())):
         return Call(args, kwargs), b""
     positional_texts = [argument.text if type(argument) is ShellArgument else None for argument in args]
@@ -80,20 +86,22 @@ def split(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Call, bytes]:
 def _value_of(argument: object) -> Any:
     if type(argument) is not ShellArgument:
         return argument
-    if type(argument.value) is int and not -(2**63) <= argument.value < 2**64:
-        raise WrongType(
-            f"the argument {argument.text} is too large for a number; to pass a string, write '\"{argument.text}\"'"
-        )
+    if _is_huge(argument.value):
+        return argument.text  # `resolve` parses it again
     return argument.value
 
 
 def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes) -> bytes:
-    """Return a job's encoded arguments with the texts that its function's annotations call for."""
+    """Return a job's encoded arguments with the texts that its function's annotations call for.
+
+    Raises:
+        WrongType: a parameter would get an integer of more than 64 bits.
+    """
     args, kwargs = decode_plain(arguments)
     positional_texts, keyword_texts = decode_plain(texts)
     for position, text in enumerate(positional_texts):
         if text is not None:
-            args[position] = ShellArgument(args[position], text)
+            args[position] = ShellArgument(json.loads(text), text)
     for name, text in keyword_texts.items():
-        kwargs[name] = ShellArgument(kwargs[name], text)
+        kwargs[name] = ShellArgument(json.loads(text), text)
     return UNTYPED.encode_arguments(*choose(function, args, kwargs))

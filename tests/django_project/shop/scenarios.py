@@ -124,6 +124,10 @@ class Deployed(TransactionTestCase):
         command("jobs", "deploy", "mysite.jobs")
         cls.addClassCleanup(command, "jobs", "undeploy", "mysite.jobs")
 
+    def test_argument_from_the_shell_follows_the_annotation(self):
+        command("jobs", "enqueue", "shop.tasks.work:label", "12345", "3", "--id", "label")
+        assert client.jobs.get("label").result(PATIENCE_S) == ["12345", 3]
+
     def test_task_is_a_child_with_its_own_options(self):
         child_id, *results = finished(work.enqueue_children.enqueue()).return_value
         assert results == [["mail", 5, None], ["default", 7, "own"], ["mail", 5, None], []]

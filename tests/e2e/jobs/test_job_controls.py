@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from pathlib import Path
 
 import msgspec
@@ -31,6 +32,11 @@ def echo(value=None):
 @zcluster.job
 def label(code: str, count: int = 0, note: str | None = "", anything=None) -> list:
     return [code, count, note, anything]
+
+
+@zcluster.job
+def price(amount: Decimal) -> str:
+    return str(amount)
 
 
 @zcluster.job(hide_arguments=True, retries=1)
@@ -158,7 +164,9 @@ def test_a_stored_schedule_can_be_run_now_and_keeps_its_times(client: zcluster.C
     assert job.result(WAIT_S) == ["1.10", 0, "", None]
     assert (job.info().priority, job.info().key) == (4, records.stored_schedule_key("labels"))
     assert client.jobs.schedules() == [msgspec.structs.replace(before, job=job.id)]
-    assert z_json(*jobs_command, "run-schedule", "labels", "--wait")["result"][0] == "1.10"
+    client.jobs.pause()
+    assert "its queue is paused" in z(*jobs_command, "run-schedule", "labels").stderr
+    client.jobs.resume()
     assert asyncio.run(client.aio.jobs.run_schedule("labels")).id == client.jobs.schedules()[0].job
     client.jobs.unschedule("labels")
     assert "there is no schedule" in z(*jobs_command, "run-schedule", "labels", code=9).stderr
@@ -186,7 +194,9 @@ def test_an_argument_from_the_shell_stays_text_if_its_annotation_needs_that(clie
     assert result("12345", "12345", "null", "12345") == ["12345", 12345, None, 12345]
     assert result('{"a":1}', "--keyword", "note=1e3") == ['{"a":1}', 0, "1e3", None]
     assert result('"7"') == ["7", 0, "", None]
-    assert "to pass a string" in z(*jobs_command, "enqueue", f"{__name__}:label", "9" * 20, code=2).stderr
+    assert result("9" * 20)[0] == "9" * 20
+    assert "WrongType" in z(*jobs_command, "enqueue", f"{__name__}:echo", "9" * 20, "--wait", code=10).stderr
+    assert z(*jobs_command, "enqueue", f"{__name__}:price", "19.90", "--wait").stdout == "19.90\n"
 
 
 def test_storing_a_schedule_again_keeps_a_time_that_is_due(client: zcluster.Client) -> None:

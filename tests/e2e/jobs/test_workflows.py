@@ -156,6 +156,17 @@ def test_values_of_one_name_are_received_in_order(client: zcluster.Client, runne
     assert not job.send("item", 6)
 
 
+def test_a_value_with_an_id_is_stored_once(client: zcluster.Client) -> None:
+    job = client.jobs.enqueue(flows.collect, 3)
+    for value in ("a", "a", "b", "a", "b", "c"):
+        assert job.send("item", value, id=value)
+    assert job.send("end", id="a")
+    assert job.result(WAIT_S) == ["a", "b", "c"]
+    assert job.send("item", "c", id="c")
+    assert not job.send("item", "d", id="d")
+    assert job.info().unreceived == {}
+
+
 def test_concurrent_senders_lose_nothing(client: zcluster.Client) -> None:
     job = client.jobs.enqueue(flows.collect, 20)
 

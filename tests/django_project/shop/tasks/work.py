@@ -75,6 +75,11 @@ def list_metadata():
     return list(zcluster.current_job().metadata)
 
 
+@task(takes_context=True)
+def label(context, code: str, count: int):
+    return [code, count]
+
+
 @task
 def enqueue_children():
     run = zcluster.current_job()
