@@ -71,6 +71,10 @@ def test_a_module_of_the_next_release_alone_is_not_found(library: Path) -> None:
     assert output_of(library, code) == "zcluster.added"
 
 
+def test_a_program_can_ask_for_a_module_that_no_release_has(library: Path) -> None:
+    assert output_of(library, "zcluster.Error\nimport importlib.util as u\nprint(u.find_spec('zcluster.no'))") == "None"
+
+
 def test_a_child_gets_the_release_after_all_descriptors_were_closed(library: Path) -> None:
     code = """
 from zcluster.release.starting import share_with_children

@@ -66,7 +66,7 @@ class Snapshot:
         return self.data[start:end]
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        """Find a module of zcluster. Raises: ModuleNotFoundError, if this release does not have it."""
+        """Find a module of zcluster. Raises: ModuleNotFoundError, if only the installed release has it."""
         if name == "zcluster":
             stem = self.directory
         elif name.startswith("zcluster.") and path and f"{path[0]}/".startswith(f"{self.directory}/"):
@@ -79,7 +79,9 @@ class Snapshot:
                 from importlib.util import spec_from_file_location
 
                 return spec_from_file_location(name, file, loader=_Loader(name, file, self, relative))
-        raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        if PathFinder.find_spec(name, path) is None:
+            return None
+        raise ModuleNotFoundError(f"No module named {name!r} in the release that this process runs", name=name)
 
 
 class _Loader(SourceFileLoader):
