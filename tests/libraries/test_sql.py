@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import closing
 from pathlib import Path
 
+import psycopg2
 import pytest
 
 import zcluster
 from tests.e2e.cli.commands import z
 from tests.polling import until
+from zcluster.jobs.replay import dump_exception, load_exception
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +71,7 @@ def test_a_wait_that_rolls_a_step_back_fails_with_advice(postgresql, client, fun
         ("with_sqlalchemy:wait_in_autocommit", ["book", "cool off"]),
         ("with_sqlalchemy:retry", ["book"]),
         ("with_sqlalchemy:fail_in_commit", ["book"]),
+        ("with_sqlalchemy:abort_savepoint", ["book"]),
         ("with_sqlalchemy:undo_savepoint", ["book"]),
         ("with_sqlalchemy:steps_side_by_side", ["book", "abandon", "cool off"]),
     ],
@@ -79,12 +83,39 @@ def test_a_done_workflow_has_its_row_once(postgresql, client, function, steps):
         assert client.kv.get(f"calls/{function}") == b"1"  # the step that only reads has not run again
 
 
+@pytest.mark.parametrize("function", ["with_django:abort", "with_sqlalchemy:abort"])
+def test_a_step_is_not_done_if_the_commit_was_a_rollback(postgresql, client, function):
+    info = client.jobs.enqueue(function, function).wait(60)
+    assert (info.state, info.steps, rows_named(postgresql, function)) == ("done", [], 0)
+
+
+def test_the_stored_error_of_a_step_keeps_its_code(postgresql):
+    with closing(psycopg2.connect(postgresql.url)) as connection, pytest.raises(psycopg2.DataError) as caught:
+        connection.cursor().execute("select 1 / 0")
+    assert load_exception(dump_exception(caught.value)).pgcode == "22012"
+
+
+def test_logged_queries_do_not_pile_up(client):
+    assert [client.jobs.enqueue("with_django:count_logged_queries").result(60) for _ in range(3)] == [1] * 3
+
+
+def test_a_thread_of_the_program_connects_again_after_its_failure(postgresql, client):
+    client.jobs.enqueue("with_django:in_another_thread").result(60)
+    postgresql.restart()
+    states = [client.jobs.enqueue("with_django:in_another_thread").wait(60).state for _ in range(3)]
+    assert states[-1] == "done"  # each of its two connections fails once
+
+
 def use_everything(client, postgresql, name):
     functions = [f"with_django:{function}" for function in ("plain", "threaded", "awaited")]
     assert [client.jobs.enqueue(function).result(60) for function in functions] == [[1, 1]] * 3
     assert client.jobs.enqueue("with_django:overlapping", False).result(60)
     assert client.jobs.enqueue("with_sqlalchemy:pay", name).wait(60).attempt == 1
     assert rows_named(postgresql, name) == 1
+
+    ledger = client.service("Ledger")
+    assert ledger.check().result(60) == ledger.check_each(0).result(60) == [1, 1]
+    assert client.service("AsyncLedger").check().result(60) == [1, 1]
 
     stream = client.stream("payments")
     stream.append(b"1")
@@ -104,6 +135,14 @@ def test_overlapping_tasks_do_not_close_each_others_connection(client):
     assert client.jobs.enqueue("with_django:overlapping", False).result(60)
     client.kv.put("overlapping/ended", b"")
     assert waiting.result(60)
+
+
+def test_a_call_does_not_close_the_cursor_of_a_generator(client):
+    ledger = client.service("Ledger")
+    numbers = iter(ledger.numbers(2000))
+    assert next(numbers) == 1
+    assert ledger.check().result(60) == [1, 1]
+    assert list(numbers) == list(range(2, 2001))
 
 
 def test_a_transaction_that_was_left_open_does_not_reach_the_next_job(postgresql, client):

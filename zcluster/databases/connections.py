@@ -3,6 +3,7 @@
 A connection belongs to a thread. Blocking code uses those of its own thread, and all async code shares those of the one
 thread of `sync_to_async`. Work that overlaps on a thread may be using a connection, for example in `iterator()`. So a
 connection that has merely expired is closed only when no other work is in progress there.
+The connection of any other thread, as of `asyncio.to_thread`, is dropped only once its driver has closed it.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ from __future__ import annotations
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cache, partial
 from typing import Any, Final
 
 LOGGER: Final = logging.getLogger("zcluster.databases")
@@ -26,6 +29,9 @@ class _Usage(threading.local):
 
 
 _usage: Final = _Usage()
+_opened: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+"""The connections of all threads."""
+_opened_lock: Final = threading.Lock()
 
 
 def uses_django() -> bool:
@@ -33,19 +39,20 @@ def uses_django() -> bool:
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
 
 
-def connection_care(*, is_async: bool) -> AbstractContextManager[None]:
+def connection_care(*, is_async: bool, suspended: Collection[object] = ()) -> AbstractContextManager[None]:
     """Return a context for one job, batch or call. It never waits for another thread.
 
     Args:
         is_async: the work runs on an event loop.
+        suspended: generators of this thread that will go on later. While it has any, they count as work in progress.
     """
     if not uses_django():
         return _NO_CARE
-    return _caring(is_async)
+    return _caring(is_async, suspended)
 
 
 @contextmanager
-def _caring(is_async: bool) -> Iterator[None]:
+def _caring(is_async: bool, suspended: Collection[object]) -> Iterator[None]:
     from asgiref.sync import SyncToAsync
 
     executor = SyncToAsync.single_thread_executor
@@ -58,35 +65,63 @@ def _caring(is_async: bool) -> Iterator[None]:
             with suppress(RuntimeError):  # the interpreter is shutting down
                 executor.submit(action)  # the thread takes its calls in order, so the work's queries come later
 
-    on_each_thread(_begin)
+    _listen()
+    on_each_thread(partial(_begin, bool(suspended)))
     try:
         yield
     finally:
-        on_each_thread(_end)
+        on_each_thread(partial(_end, bool(suspended)))
 
 
-def _begin() -> None:
-    _tend_connections()
+@cache
+def _listen() -> None:
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_note_opened)
+
+
+def _note_opened(connection: Any, **details: object) -> None:
+    with _opened_lock:
+        _opened.add(connection)
+
+
+def _drop_closed_connections() -> None:
+    """Let threads that no work begins or ends on connect again. Their connections can be of no further use."""
+    with _opened_lock:
+        opened = list(_opened)
+    for connection in opened:
+        is_dead = connection.errors_occurred and getattr(connection.connection, "closed", False)
+        if is_dead and not connection.in_atomic_block:
+            connection.inc_thread_sharing()
+            with suppress(Exception):
+                connection.close()
+            connection.dec_thread_sharing()
+
+
+def _begin(has_suspended: bool) -> None:
+    _drop_closed_connections()
+    _tend_connections(has_suspended)
     _usage.count += 1
 
 
-def _end() -> None:
+def _end(has_suspended: bool) -> None:
     _usage.count -= 1
-    _tend_connections()
+    _tend_connections(has_suspended)
 
 
-def _tend_connections() -> None:
+def _tend_connections(has_suspended: bool) -> None:
     from django.db import connections
 
     for connection in connections.all(initialized_only=True):
         try:
-            if _usage.count:
+            if _usage.count or has_suspended:
                 _close_if_broken(connection)
             elif connection.in_atomic_block:
                 LOGGER.warning("rolling back a transaction that was left open on the database %r", connection.alias)
                 del connections[connection.alias]  # Django refuses to connect again inside `atomic`
                 connection.close()
             else:
+                connection.queries_log.clear()  # with DEBUG, it holds the text of thousands of queries
                 connection.close_if_unusable_or_obsolete()
         except Exception as error:
             LOGGER.warning("cannot close the connection to the database %r: %s", connection.alias, error)

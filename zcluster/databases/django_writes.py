@@ -6,13 +6,17 @@ transaction or a savepoint is rolled back.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from zcluster.databases.writes import Block, Write, may_write, running_block
+from zcluster.databases.writes import Block, Write, aborts_transaction, may_write, running_block
+
+_aborted: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+"""The connections whose latest statement has aborted their transaction."""
 
 
 class DjangoWrite(Write):
@@ -24,6 +28,10 @@ class DjangoWrite(Write):
         self._callbacks = connection.run_on_commit
         self._entry = self._callbacks.pop()
         self._callbacks.insert(0, self._entry)  # Django skips the callbacks behind one that raises
+
+    def note_commit(self) -> None:
+        if self._connection not in _aborted:
+            super().note_commit()
 
     def is_open(self) -> bool:
         return not self.is_committed and any(entry is self._entry for entry in self._connection.run_on_commit)
@@ -46,7 +54,13 @@ def _watch(connection: Any, **details: object) -> None:
 
 
 def _execute(execute: Callable[..., object], sql: object, params: object, many: bool, context: Any) -> object:
-    result = execute(sql, params, many, context)
+    try:
+        result = execute(sql, params, many, context)
+    except Exception as error:
+        if aborts_transaction(error.__cause__):
+            _aborted.add(context["connection"])
+        raise
+    _aborted.discard(context["connection"])
     block = running_block()
     if block is not None:
         _record(block, context["connection"], sql)

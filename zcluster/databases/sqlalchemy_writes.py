@@ -17,7 +17,7 @@ from sqlalchemy import event, orm
 from sqlalchemy.engine import Engine
 from sqlalchemy.sql.expression import RollbackToSavepointClause, SavepointClause
 
-from zcluster.databases.writes import Block, Write, may_write, running_block
+from zcluster.databases.writes import Block, Write, aborts_transaction, may_write, running_block
 
 _KEY: Final = "zcluster.writes"
 
@@ -38,6 +38,7 @@ def listen() -> None:
 @cache
 def _add_listeners() -> None:
     event.listen(Engine, "after_cursor_execute", _after_statement)
+    event.listen(Engine, "handle_error", _after_error)
     event.listen(orm.Session, "after_transaction_create", _note_session)
     event.listen(orm.Session, "after_attach", _note_session)
     event.listen(orm.Session, "after_commit", _after_session_commit)
@@ -62,6 +63,7 @@ class History:
     def __init__(self, transaction: Any) -> None:
         self.transaction = weakref.ref(transaction)
         self.entries: list[ConnectionWrite | str] = []
+        self.is_aborted = False
 
     def roll_back_to(self, savepoint: str) -> None:
         """Undo the writes since a savepoint. One that is not listed is older than all of them."""
@@ -79,6 +81,8 @@ def _after_statement(connection: Any, cursor: Any, statement: str, parameters: A
     if history is not None and history.transaction() is not transaction:
         del connection.info[_KEY]
         history = None
+    if history is not None:
+        history.is_aborted = False
     clause = getattr(getattr(context, "compiled", None), "statement", None)
     if isinstance(clause, SavepointClause):
         if history is not None:
@@ -88,6 +92,14 @@ def _after_statement(connection: Any, cursor: Any, statement: str, parameters: A
             history.roll_back_to(clause.ident)
     elif (block := running_block()) is not None:
         _record(block, connection, history, statement)
+
+
+def _after_error(context: Any) -> None:
+    connection = context.connection
+    if connection is None or connection.invalidated or connection.closed:
+        return
+    if _KEY in connection.info and aborts_transaction(context.original_exception):
+        connection.info[_KEY].is_aborted = True
 
 
 def _record(block: Block, connection: Any, history: History | None, statement: str) -> None:
@@ -122,8 +134,9 @@ def _commit(method: Callable[..., None], connection: Any, *args: Any, **kwargs: 
     info = getattr(connection, "info", None)
     if not isinstance(info, dict) or _KEY not in info:  # the driver's own connection has no such dictionary
         return
-    for entry in info.pop(_KEY).entries:
-        if isinstance(entry, ConnectionWrite) and entry.is_open():
+    history = info.pop(_KEY)
+    for entry in history.entries:
+        if isinstance(entry, ConnectionWrite) and entry.is_open() and not history.is_aborted:
             entry.note_commit()
 
 

@@ -40,6 +40,12 @@ def _part_may_write(statement: str) -> bool:
     return "(" in statement and not _FROM_TABLE.search(statement)
 
 
+def aborts_transaction(driver_error: BaseException | None) -> bool:
+    """Return whether PostgreSQL has sent this error. Unless a savepoint undoes it, the next COMMIT rolls back."""
+    is_postgresql = "psycopg" in type(driver_error).__module__ or "asyncpg" in type(driver_error).__module__
+    return is_postgresql and bool(getattr(driver_error, "sqlstate", None) or getattr(driver_error, "pgcode", None))
+
+
 class Write:
     """Changes in one transaction or savepoint, which are committed or rolled back together.
 

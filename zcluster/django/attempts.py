@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
-from django.db import reset_queries
 from django.tasks import Task, TaskContext, TaskResultStatus
 from django.tasks.base import TaskError
 from django.tasks.signals import task_finished, task_started
@@ -110,7 +109,6 @@ class Attempt:
         self._sender = type(self.result.task.get_backend())
 
     def start(self) -> None:
-        reset_queries()
         task_started.send_robust(self._sender, task_result=self.result)
 
     def storable(self, value: object) -> Any:

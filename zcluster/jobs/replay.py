@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from types import MemberDescriptorType
+from types import MemberDescriptorType, MethodDescriptorType
 from typing import Any, Final
 
 from zcluster.coordination import values
@@ -57,12 +57,18 @@ def rebuild(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> Any
 
 def restore(value: Any, attributes: dict[str, Any]) -> Any:
     """Set attributes, also those of a frozen class. Stored pickles name this function."""
+    read_only = {}
     for name, attribute in attributes.items():
         if name.startswith("__") or name == "args" or name in _slots(type(value)):
-            with suppress(AttributeError, TypeError):  # some are read-only
+            try:
                 object.__setattr__(value, name, attribute)
+            except (AttributeError, TypeError):
+                read_only[name] = attribute
         else:
             vars(value)[name] = attribute
+    if read_only and isinstance(getattr(type(value), "__setstate__", None), MethodDescriptorType):
+        with suppress(AttributeError, TypeError):  # a class written in C may take them so, as psycopg2 takes `pgcode`
+            value.__setstate__(read_only)
     return value
 
 

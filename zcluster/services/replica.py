@@ -33,6 +33,7 @@ from zcluster.actors.server import Caller, IncomingCall, Server
 from zcluster.actors.stacks import Survey
 from zcluster.base.types import SECOND
 from zcluster.config import load_spec
+from zcluster.databases.connections import connection_care
 from zcluster.errors import Conflict
 from zcluster.jobs import event_loop
 from zcluster.services import gauge
@@ -354,21 +355,24 @@ class ReplicaServer(Server):
     def _run_plain(self, call: IncomingCall) -> None:
         name = call.request.method
         if name not in self._batched:
-            super()._run_plain(call)
+            with connection_care(is_async=False, suspended=self._stepping):
+                super()._run_plain(call)
             if call.sender is None:
                 return
         else:
-            self._batched[name].run(self._load_batch(name))
+            with connection_care(is_async=False, suspended=self._stepping):
+                self._batched[name].run(self._load_batch(name))
         with self.channel.lock:
             self._batches.pop(name, None)
             self._show_if_free()
 
     async def _run_async(self, call: IncomingCall) -> None:
         name = call.request.method
-        if name not in self._batched:
-            await super()._run_async(call)
-            return
-        await self._batched[name].run_async(self._load_batch(name))
+        with connection_care(is_async=True):
+            if name in self._batched:
+                await self._batched[name].run_async(self._load_batch(name))
+            else:
+                await super()._run_async(call)
 
     def _on_task_done(self, call: IncomingCall, task: asyncio.Task[None]) -> None:
         super()._on_task_done(call, task)

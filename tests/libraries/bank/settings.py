@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 DATABASE = json.loads(Path(__file__).with_name("database.json").read_text())
+DEBUG = True
 SECRET_KEY = "test"
 TASKS = {"default": {"BACKEND": "zcluster.django.JobsBackend"}}
 DATABASES = {

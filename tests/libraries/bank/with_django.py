@@ -2,10 +2,11 @@
 
 import asyncio
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from asgiref.sync import sync_to_async
-from django.db import connections, transaction
+from django.db import DataError, connections, transaction
 from django.dispatch import receiver
 from django.tasks import task
 from django.tasks.signals import task_finished
@@ -16,6 +17,8 @@ from zcluster.jobs import around
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
 serve_tasks(__name__)
+
+ONE_THREAD = ThreadPoolExecutor(1)
 
 
 def query(statement, *parameters, using="default"):
@@ -126,7 +129,26 @@ def fail_after_commit(name):
         run.step("book", book, name)
 
 
+@zcluster.job
+def abort(name):
+    with transaction.atomic():
+        zcluster.current_job().step("book", book, name)
+        with suppress(DataError):
+            query("select 1 / 0")
+
+
 # -- connections
+@zcluster.job
+async def in_another_thread():
+    return await asyncio.get_running_loop().run_in_executor(ONE_THREAD, use_both)
+
+
+@zcluster.job
+def count_logged_queries():
+    query("select 1")
+    return len(connections["default"].queries_log)
+
+
 @zcluster.job
 def plain():
     return use_both()

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from settings import DATABASE
 from sqlalchemy import create_engine, func, insert, select
+from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
@@ -115,6 +116,22 @@ def fail_in_commit(name):
         run.step("book", insert_row, connection, name)
         if run.attempt == 1:
             insert_row(connection, name)  # the table checks this at the commit
+
+
+@zcluster.job
+def abort(name):
+    with engine.begin() as connection:
+        zcluster.current_job().step("book", insert_row, connection, name)
+        with suppress(DataError):
+            connection.exec_driver_sql("select 1 / 0")
+
+
+@zcluster.job
+def abort_savepoint(name):
+    with engine.begin() as connection:
+        zcluster.current_job().step("book", insert_row, connection, name)
+        with suppress(DataError), connection.begin_nested():
+            connection.exec_driver_sql("select 1 / 0")
 
 
 @zcluster.job
