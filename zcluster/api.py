@@ -8,7 +8,6 @@ any one of them. Starting clusters is the job of `zcluster.admin`.
 
 from __future__ import annotations
 
-import concurrent.futures
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -16,10 +15,11 @@ from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.adapters import adapter_for, check_stream_address, is_address
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
+from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, cluster_directory
 from zcluster.errors import Closed, InvalidInput
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
@@ -131,11 +131,13 @@ class Client:
         return Services(self, service)
 
     @property
+    @shielded  # like other calls that import at first use: a handler must not find a module half imported
     def jobs(self) -> Jobs:
         """Durable jobs: calls that are stored, and run even if this program ends. See docs/jobs.md."""
         self._check_open()
         return _jobs_type()(self, self.systems.directory)
 
+    @shielded
     def stream(self, name: str) -> Stream:
         """Return the stream of this name, which its first append creates. See docs/streams.md."""
         from zcluster.streams.blocking import Stream
@@ -223,6 +225,7 @@ class Client:
             function, *iterables, timeout=timeout, chunksize=chunksize, buffersize=buffersize, progress=progress
         )
 
+    @shielded
     def iterate(
         self, function: Callable[..., Iterator[T] | AsyncIterator[T]], /, *args: Any, **kwargs: Any
     ) -> Items[T]:
@@ -324,6 +327,7 @@ class Client:
         """The backend behind `actor` and `actors`."""
         return self.systems.tasks.actor_backend(self.pool)
 
+    @shielded
     def service(self, service: str | type[T], *, timeout: float | None = None) -> ServiceHandle[T]:
         """Return a handle of a service, given by its name or class. Its methods return futures. See docs/services.md.
 
@@ -391,13 +395,17 @@ class Client:
 
     def as_completed(self, futures: Iterable[F], timeout: float | None = None) -> Iterator[F]:
         """Yield each future as soon as it is done. Raises: TimeoutError."""
-        return cast("Iterator[F]", concurrent.futures.as_completed(futures, timeout))
+        from zcluster.tasks.client import completion
+
+        return completion.as_completed(futures, timeout)
 
     def wait(
         self, futures: Iterable[F], timeout: float | None = None, return_when: str = "ALL_COMPLETED"
     ) -> tuple[set[F], set[F]]:
         """Wait until all are done, or earlier with FIRST_COMPLETED or FIRST_EXCEPTION. Return (done, not done)."""
-        return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
+        from zcluster.tasks.client import completion
+
+        return completion.wait(futures, timeout, return_when)
 
     def close(self) -> None:
         """End this client's job runners, unnamed actors, locks and connections. Idempotent."""

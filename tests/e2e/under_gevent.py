@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 from importlib import import_module
 from typing import Any
 
@@ -67,6 +68,24 @@ def killed_caller(client: Any, key: str) -> None:
     gevent.joinall(callers[3:], raise_error=True)
 
 
+def timeouts(client: Any, key: str) -> None:
+    def call_with_time_limits(caller: int) -> None:
+        for number in range(25):
+            with gevent.Timeout(number / 20_000, False):
+                assert client.kv.increment(f"{key}/{caller}/{number}", number + 1) == number + 1
+                future = client.submit(abs, -number)
+                future.add_done_callback(lambda _: None)
+                assert future.result() == number
+                with Lock(client, key, ttl=600):
+                    pass
+        with Lock(client, key, timeout=60):
+            pass
+
+    together(*[partial(call_with_time_limits, caller) for caller in range(4)])
+    for stored, count in client.kv.list(f"{key}/").items():
+        assert int(count) == int(stored.rpartition("/")[2]) + 1
+
+
 def forked_child(client: Any, key: str) -> None:
     with client.kv.watch(key) as watch:
         pid = os.fork()
@@ -78,7 +97,7 @@ def forked_child(client: Any, key: str) -> None:
 
 
 with zcluster.connect(sys.argv[1]) as connected:
-    for check in (store, watches, locks, tasks, killed_caller, forked_child):
+    for check in (store, watches, locks, tasks, killed_caller, forked_child, timeouts):
         check(connected, f"{sys.argv[2]}/{check.__name__}")
         sys.stdout.write(f"{check.__name__}\n")
         sys.stdout.flush()

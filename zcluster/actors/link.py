@@ -43,7 +43,7 @@ from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.actors.items import Inbox, Items
 from zcluster.actors.pickling import Arguments, add_inputs
-from zcluster.client.shield import shielded
+from zcluster.client.shield import shielded, start_thread
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
 from zcluster.system.ask import ROUTER
@@ -250,7 +250,7 @@ class Link:
 
     def _start_search(self, search: Callable[[], None]) -> None:
         try:
-            threading.Thread(target=search, name="zcluster-find-actor", daemon=True).start()
+            start_thread(threading.Thread(target=search, name="zcluster-find-actor", daemon=True))
             self._is_searching = True
         except RuntimeError as error:
             self._fail_all(LimitReached(f"cannot reach the actor: {error}"))

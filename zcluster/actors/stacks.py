@@ -57,6 +57,9 @@ def _wait_for_several(variables: Variables) -> _Waiting:
 
 _WAITS: Final[Mapping[str, Callable[[Variables], _Waiting]]] = {
     f"{_TASKS}.futures:wait_for": lambda v: _Waiting([_Task(v["link"], v["call"])], v["timeout_s"]),
+    f"{_TASKS}.completion:_Waiter.sleep": lambda v: _Waiting(
+        list(v["self"].futures), v["self"].timeout, is_any=v["needed"] == 1
+    ),
     f"{_TASKS}.cluster_aio:AsyncClusterTaskBackend.run": lambda v: _Waiting([_Task(v["link"], v["call"])]),
     f"{_TASKS}.cluster_aio:ChunkSignal.wait": lambda v: _Waiting(
         [_Task(v["running"]._link, v["chunk"])], v["running"].left_s()

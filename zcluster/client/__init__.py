@@ -8,6 +8,7 @@
     question            a standing request with one answer (pure)
     requests            queues, batches and attempts in flight (pure)
     channel             sockets shared by the threads of a client
+    shield              deferring signal handlers while a thread is inside the client
     lookup              the nodes' addresses, from the cluster's description
     log                 the client's logger
 

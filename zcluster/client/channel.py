@@ -204,6 +204,10 @@ class SocketSet:
         self.unread.add(key)
         self._sockets_ready.add(key)
 
+    def mark_all_unread(self) -> None:
+        for key in (*self._sockets, *self._receivers):
+            self._mark_unread(key)
+
     def remove(self, key: int) -> None:
         """Close a key's socket, if it has one."""
         self._end_link(key)
@@ -389,6 +393,9 @@ class Waiters:
         if waiter in self.queue:
             self.queue.remove(waiter)
 
+    def leave_thread(self, thread: int) -> None:
+        self.queue = deque(waiter for waiter in self.queue if waiter.thread != thread)
+
     def release_done(self) -> None:
         waiting: deque[Waiter] = deque()
         for waiter in self.queue:
@@ -415,6 +422,12 @@ class Waiters:
 
 
 # -- the channel ------------------------------------------------------------------------------------------------------
+futures_lock: Final = threading.RLock()
+"""Guards the state of futures; see `TaskFuture`. It is taken after a channel's lock, so its holder must take none."""
+liveness.after_fork(futures_lock._at_fork_reinit)  # type: ignore[attr-defined]
+_holds_futures_lock: Final[Callable[[], bool]] = futures_lock._is_owned  # type: ignore[attr-defined]
+
+
 class _Errand(NamedTuple):
     """A call that was passed to `Channel.after`."""
 
@@ -445,8 +458,8 @@ class Channel:
         quick: Returns whether an answer is expected so soon that a waiter should spin first; see `AdaptiveSpin`.
 
     Attributes:
-        on_damage: Called, perhaps with the lock, after an exception has escaped from the middle of a change. The owner
-            must then stop using the channel and its own state.
+        on_damage: Called with the lock after an exception has escaped from the middle of a change, such as one that
+            another thread has sent. A message may be half sent, and others may be lost.
     """
 
     def __init__(
@@ -560,7 +573,7 @@ class Channel:
 
     def is_entered(self) -> bool:
         """Return whether this thread is inside the channel. At the start of a public call, that means a finalizer."""
-        return self._is_locked_here() or threading.get_ident() in self._waiting_threads
+        return self._is_locked_here() or threading.get_ident() in self._waiting_threads or _holds_futures_lock()
 
     def postpones(self, function: Callable[..., object], *args: Any) -> bool:
         """If this thread is inside the channel, pass the call to `after` and return True."""
@@ -571,9 +584,13 @@ class Channel:
 
     def report_damage(self, error: BaseException) -> None:
         """Take an exception that has escaped from a change of the state. zcluster's own errors do no damage."""
-        if not isinstance(error, Error) and self.on_damage is not None and self._forks == liveness.forks:
-            on_damage, self.on_damage = self.on_damage, None
-            on_damage()
+        if isinstance(error, Error) or self._forks != liveness.forks or self.closed:
+            return
+        with self.lock:
+            self._sockets.mark_all_unread()
+            self._ring()
+            if self.on_damage is not None:
+                self.on_damage()
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
@@ -595,7 +612,7 @@ class Channel:
     def wait_until(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
         """Like `wait`, for a shielded caller, until a monotonic time. It needs no `kick` before."""
         me = threading.get_ident()
-        if me in self._waiting_threads or self._is_locked_here():
+        if self.is_entered():
             raise reentered("waiting for a result")
         while True:
             try:
@@ -603,8 +620,8 @@ class Channel:
             except _BreakError as reason:
                 errand = reason.errand
                 interruption = reason.interruption
-            except BaseException as error:
-                self.report_damage(error)
+            except BaseException:
+                self._recover_driver(me)
                 raise
             if interruption is not None:
                 raise interruption
@@ -612,6 +629,15 @@ class Channel:
                 run_deferred()
             else:
                 _run_errand(errand)
+
+    def _recover_driver(self, me: int) -> None:
+        """Make sure that some thread drives, after an exception that may have cut the handover short."""
+        self._waiting_threads.discard(me)
+        if self._forks == liveness.forks:
+            with self.lock:
+                self._waiters.leave_thread(me)
+                if self._driver in (me, 0):
+                    self._pass_on()
 
     def _take_part(self, me: int, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
         """Drive or wait in line, and hand the driving over at the end. Raises: _BreakError, Closed."""
@@ -710,6 +736,9 @@ class Channel:
                 self._on_deadline(now)
             if self._waiters.queue:
                 self._waiters.release_done()
+        except BaseException as error:
+            self.report_damage(error)
+            raise
         finally:
             self._turning = outer_turn
 
@@ -833,7 +862,7 @@ class Channel:
             self._sockets.close()
             self._release()
         thread = self._background
-        if thread is not None and thread is not threading.current_thread():
+        if thread is not None and thread is not threading.current_thread() and not self._is_locked_here():
             thread.join(1.0)
 
     def _release(self) -> None:

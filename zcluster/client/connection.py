@@ -14,6 +14,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from logging import INFO, WARNING
 from typing import Any, Final, Protocol
 
@@ -34,6 +35,7 @@ from zcluster.transport.sockets import Part, Security
 
 GRACE_NS: Final = 5 * SECOND
 """A caller waits this long past its timeout for the session to report the outcome."""
+DAMAGED: Final = "an exception that another thread has sent, or a lack of memory or stack, has cut a call short"
 _monotonic_ns = time.monotonic_ns
 
 
@@ -175,7 +177,13 @@ class Slot(msgspec.Struct, eq=False):
 
 
 class ThreadConnection(Connection):
-    """The connection for the threads of one process. Its Channel decides which thread drives the sockets."""
+    """The connection for the threads of one process. Its Channel decides which thread drives the sockets.
+
+    Attributes:
+        is_abandoned: See `abandon`.
+    """
+
+    is_abandoned = False
 
     @shielded
     def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
@@ -215,7 +223,7 @@ class ThreadConnection(Connection):
             self.with_session(question.ask)
             self.channel.wait(slot.is_done, wait + min(timeout, 1e8))
         finally:
-            if not slot.done:
+            if not slot.done and not self.is_abandoned:
                 with self.channel.lock:
                     question.withdraw()
         answer = slot.value if slot.done else self.session.read_timeout()
@@ -228,31 +236,34 @@ class ThreadConnection(Connection):
         channel = self.channel
         if channel.postpones(self.with_session, action):
             return
-        try:
-            with channel.lock:
+        with channel.lock:
+            try:
                 now = _monotonic_ns()
                 action(self.session, now)
                 self._flush(now)
-            channel.kick()
-        except BaseException as error:
-            channel.report_damage(error)
-            raise
+            except BaseException as error:
+                channel.report_damage(error)
+                raise
+            finally:
+                channel.kick()
 
     @shielded
     def _call(self, timeout: float, queue: Callable[..., None], request: Op | Ops, *details: int) -> Any:
         """Put a request into the session with `queue`, one of the session's methods, and wait for its result."""
         span_ns, slot, channel = timeout_ns(timeout), Slot(), self.channel
-        try:
-            with channel.lock:
+        with channel.lock:
+            try:
                 now = _monotonic_ns()
                 queue(request, slot, now + span_ns, *details)
                 self._flush(now)
-        except BaseException as error:
-            channel.report_damage(error)
-            raise
+            except BaseException as error:
+                channel.report_damage(error)
+                raise
         try:
             channel.wait_until(slot.is_done, now + span_ns + GRACE_NS)
         except Closed:
+            if not slot.done and self.is_abandoned and queue in (self.session.write, self.session.write_all):
+                raise Unknown(f"{DAMAGED}, so this write may have been applied. Read to find out") from None
             if not slot.done:
                 raise
         if not slot.done:
@@ -273,6 +284,22 @@ class ThreadConnection(Connection):
             self._deliver_results()
             self._deliver_notices()
         self.channel.kick(recheck=True)
+        self.channel.close()
+
+    def abandon(self) -> None:
+        """Close the connection without trusting its state. Needs the lock.
+
+        No further result is delivered, since it might be another caller's. Calls raise Closed if they have changed
+        nothing, and Unknown otherwise.
+        """
+        self.is_abandoned = True
+        with suppress(Exception):
+            self.session.standing.close(Closed(DAMAGED))
+        with suppress(Exception):
+            self._deliver_notices()
+        with suppress(Exception):
+            self.session.close()
+        self.session.results = []
         self.channel.close()
 
     @shielded

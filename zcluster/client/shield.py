@@ -201,6 +201,15 @@ def reentered(what: str) -> Conflict:
     )
 
 
+def start_thread(thread: threading.Thread) -> None:
+    """Start a thread from shielded code. With gevent, `start` waits for the greenlet, and a `Timeout` can end that."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        sys.modules["gevent"].spawn(thread.start)
+    else:
+        thread.start()
+
+
 class Doorbell:
     """An event for one sleeper. Unlike `threading.Event` it has no lock that a signal handler could find taken.
 

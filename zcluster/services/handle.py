@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from zcluster.actors.backend import ActorFuture
 from zcluster.base.types import SECOND
+from zcluster.client.shield import shielded
 from zcluster.jobs.options import Duration, checked_duration, checked_name
 from zcluster.services.backend import ServiceBackend
 from zcluster.services.definition import service_of
@@ -50,6 +51,7 @@ class ServiceMethod:
         self._service = service
         self._name = name
 
+    @shielded
     def __call__(self, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
         service = self._service
         route = service.route

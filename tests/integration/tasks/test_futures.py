@@ -158,10 +158,10 @@ def test_a_callback_that_exits_holds_up_no_other(pool: TaskPool, held: Held, mon
 
 
 def test_a_forked_child_makes_futures_whatever_other_threads_did() -> None:
-    with task_future._state_lock:
+    with task_future.futures_lock:
         child = os.fork()
         if not child:
-            os._exit(0 if task_future._state_lock.acquire(blocking=False) else 1)
+            os._exit(0 if task_future.futures_lock.acquire(blocking=False) else 1)
     assert os.waitpid(child, 0)[1] == 0
 
 

@@ -33,7 +33,7 @@ class QuickLink:
     files = None
     outbox = ()
     channel = SimpleNamespace(
-        lock=threading.RLock(), wait=lambda done, timeout_s: done(), postpones=lambda *call: False
+        lock=threading.RLock(), wait=lambda done, timeout_s: done(), postpones=lambda *call: False, is_entered=bool
     )
 
     def __init__(self) -> None:

@@ -7,6 +7,7 @@ the backends retry them briefly. After that they raise NotSupported and name the
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -14,15 +15,15 @@ from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.client.connection import ThreadConnection
+from zcluster.client.connection import DAMAGED, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
-from zcluster.client.kv.standing import SessionFeed, keep_alive
+from zcluster.client.kv.standing import LeaseKeeper, OpenWatches, SessionFeed, keep_alive
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
 from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.config import ClusterSpec
-from zcluster.errors import Closed, NotSupported
+from zcluster.errors import Closed, Compacted, NotSupported
 from zcluster.transport import liveness
 
 VERSION_WAIT_NS: Final = 1_000 * MS
@@ -103,6 +104,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
             return send(op, size_bytes, timeout)
         except NotSupported as error:
             return self._retry_unknown(op, error, partial(send, op, size_bytes, timeout), timeout)
+        except Closed:
+            if not connection.is_abandoned:
+                raise
+        return self.write(op, size_bytes, timeout)
 
     def _write_alone(self, op: Op, size_bytes: int, timeout: float) -> Any:
         """Send an operation in a frame of its own, so that replicas may spread it over several turns."""
@@ -114,6 +119,10 @@ class ClusterBackend(BaseClusterBackend, Backend):
             return connection.read(op, consistency, timeout)
         except NotSupported as error:
             return self._retry_unknown(op, error, partial(connection.read, op, consistency, timeout), timeout)
+        except Closed:
+            if not connection.is_abandoned:
+                raise
+        return self.read(op, consistency, timeout)
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         if self._needs_probe(ops):
@@ -124,7 +133,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
                 self._probe_succeeded = False
                 if lists_and_writes(ops):
                     raise
-        results: list[Any] = self._connected().run_all(ops, size_bytes, timeout)
+        results: list[Any] = self._on_connection(lambda connection: connection.run_all(ops, size_bytes, timeout))
         for i, result in enumerate(results):
             if type(result) is NotSupported:
                 results[i] = self._advise(result, first_version(ops[i][0]))
@@ -134,7 +143,17 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return self._connected().cluster_id
 
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
-        return self._connected().ask(kind, body, wait, timeout)
+        return self._on_connection(lambda connection: connection.ask(kind, body, wait, timeout))
+
+    def _on_connection(self, call: Callable[[ThreadConnection], Any]) -> Any:
+        """Return `call(connection)`. If the connection is abandoned before it has any effect, use the next one."""
+        while True:
+            connection = self._connected()
+            try:
+                return call(connection)
+            except Closed:
+                if not connection.is_abandoned:
+                    raise
 
     def _retry_unknown(self, op: Op, error: NotSupported, send: Callable[[], Any], timeout: float) -> Any:
         """Repeat `send` while a new cluster may still be raising its version. Raises: NotSupported."""
@@ -174,10 +193,24 @@ class ClusterBackend(BaseClusterBackend, Backend):
             raise Closed(CLOSED)
         # If two threads get here at once, one connection is kept. A lock would not do: it could be held across a fork.
         created = ThreadConnection(self.spec, self._frames_in_flight)
+        created.channel.on_damage = partial(_replace, weakref.ref(self), weakref.ref(created))
         kept = connections.setdefault(liveness.forks, created)
         if kept is not created:
             created.close()
         return kept
+
+    def replace(self, damaged: ThreadConnection) -> None:
+        """Abandon a connection whose state may be half changed, and keep its leases alive through a new one."""
+        for connections in (self._connections, self._spares):
+            if connections.get(liveness.forks) is damaged:
+                del connections[liveness.forks]
+        leases = damaged.session.standing.source(LeaseKeeper).all_leases()
+        for reader in damaged.session.standing.source(OpenWatches).readers():
+            text = f"this watch may have missed changes, because {DAMAGED}. Read the keys, and watch again"
+            reader.receive(Compacted(reader.revision, text))
+        damaged.abandon()
+        for lease in leases:
+            self.keep_alive(lease)
 
     @shielded
     def close(self) -> None:
@@ -195,3 +228,11 @@ class ClusterBackend(BaseClusterBackend, Backend):
             connection = getattr(self, name, {}).get(liveness.forks)
             if connection is not None:
                 connection.close_in_background()
+
+
+def _replace(backend_ref: weakref.ref[ClusterBackend], connection_ref: weakref.ref[ThreadConnection]) -> None:
+    """Do `ClusterBackend.replace`. The references are weak, because a backend closes when it is dropped."""
+    backend = backend_ref()
+    connection = connection_ref()
+    if backend is not None and connection is not None:
+        backend.replace(connection)

@@ -129,6 +129,10 @@ class LeaseKeeper(StandingSource):
                 live.append(lease)
         return live
 
+    def all_leases(self) -> list[HeldLease]:
+        leases = [reference() for reference in self._leases.values()]
+        return [lease for lease in leases if lease is not None]
+
     def lose(self, lease: HeldLease) -> None:
         del self._leases[lease.id]
         self.standing.notify(lease, None)
@@ -277,6 +281,10 @@ class OpenWatches(StandingSource):
             self._watches[watch.reader] = watch
         watch.poll = LongPoll(self.standing, watch, reader.previous, now)
         return watch.poll
+
+    def readers(self) -> list[Reader]:
+        readers = [reference() for reference in self._watches]
+        return [reader for reader in readers if reader is not None]
 
     def end(self, reader: Reader) -> None:
         if (watch := self._watches.get(ref(reader))) is not None:

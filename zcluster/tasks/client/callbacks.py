@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zcluster.client.channel import Channel
+from zcluster.client.shield import start_thread
 
 IDLE_S: Final = 10.0
 """The thread exits after this time without a callback."""
@@ -39,7 +40,7 @@ class Callbacks:
         self._queue.put(callback)
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="zcluster-callbacks", daemon=True)
-            self._thread.start()
+            start_thread(self._thread)
 
     def done(self) -> bool:
         """Return whether all callbacks have finished, apart from the one that is calling this."""

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from zcluster.client.shield import shielded
+from zcluster.client.shield import reentered, shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Closed, Error
 from zcluster.tasks.client.backend import MapRequest
@@ -166,7 +166,10 @@ class ClusterTaskBackend:
         return future
 
     def map(self, request: MapRequest) -> Map:
-        running = Map(self.open(), self._program, request)
+        link = self.open()
+        if link.channel.is_entered():
+            raise reentered("starting a map")
+        running = Map(link, self._program, request)
         running.backend = self
         return running
 
@@ -191,6 +194,8 @@ class ClusterTaskBackend:
         link = self._live_link()
         if link is None:
             return
+        if link.channel.is_entered():
+            raise reentered("waiting for tasks")
         link.flush()
         link.session.wait(lambda: link.is_idle() and link.callbacks.done())  # without a router, no result will come
 

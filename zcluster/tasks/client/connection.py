@@ -89,6 +89,7 @@ class Link:
         self.cancellations = Cancellations(self.channel, self._table, sender.send_frame, sender.loans.register)
         self._output = OutputQueue(self.channel, self._show_output, self._apply_delayed, sender.send_frame)
         self.session = Session(self, spec, is_forked)
+        self.channel.on_damage = self.session.reconnect
         self.session.listen()  # last, because it starts the channel's thread
         self.channel.kick()
         _links.add(self)
@@ -117,13 +118,22 @@ class Link:
             number = call.number = self._last_number = self._last_number + 1
             if session.check_at == NEVER or not session.was_accepted:
                 session.watch(is_submitted=True)
-            self.calls[number] = call
-            self.sender.put(call, gather)
+            try:
+                self.calls[number] = call
+                self.sender.put(call, gather)
+            except BaseException as error:
+                self.channel.report_damage(error)
+                raise
 
     @shielded
     def flush(self) -> None:
         """Send the calls that were gathered."""
-        self.sender.flush()
+        with self.channel.lock:
+            try:
+                self.sender.flush()
+            except BaseException as error:
+                self.channel.report_damage(error)
+                raise
 
     def wait_for_room(self) -> None:
         """Block while the router's queue is full. Raises: Closed; Timeout, if there is no router."""

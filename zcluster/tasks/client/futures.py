@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.client.shield import interruptible, shielded
+from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
@@ -105,7 +105,7 @@ class ClusterFuture(TaskFuture[T]):
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
         super().add_done_callback(fn)
-        if self._link.outbox and self._state is PENDING:
+        if self._link.outbox and self._state is PENDING and not self._link.channel.is_entered():
             self._link.flush()
 
     def __repr__(self) -> str:
@@ -191,6 +191,8 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
     """Block until the call is done or `timeout_s` has passed, and return whether it is done. Raises: Closed."""
     if link.forks != liveness.forks:
         raise Closed("this future belongs to the parent process; wait for it there")
+    if link.channel.is_entered():
+        raise reentered("waiting for a task")
     if link.outbox:
         link.flush()
     if not runner.inside or not _may_block_workers(link):

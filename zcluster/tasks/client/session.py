@@ -189,10 +189,15 @@ class Session:
         self._sender.log(logging.WARNING, "the cluster was removed, and another one made in its place")
         if self.was_accepted:
             self._sender.queue_max = successor.settings.queue_max
-        self._sender.disconnect()
         self._channel.use(Security.load(successor))
-        self._channel.connect(ROUTER, successor.endpoint("router", CLIENT))  # the router will send WHO
+        self.reconnect()
         return True
+
+    def reconnect(self) -> None:
+        """Replace the socket. The router will send WHO, and all unfinished tasks are then submitted again."""
+        self._sender.disconnect()
+        self._hello_again_at = NEVER
+        self._channel.connect(ROUTER, self.spec.endpoint("router", CLIENT))
 
     def wait(self, done: Callable[[], bool]) -> bool:
         """Block, without the lock, until `done()`. Return False after ROUTER_S without a router. Raises: Closed."""

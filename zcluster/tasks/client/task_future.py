@@ -11,7 +11,7 @@ A connection completes a future with `settle`, `settle_error` or `settle_cancell
 Other code uses the standard `set_result` and `set_exception`.
 
 A standard future creates a lock and a condition, which takes longer than sending a task. This one creates its condition
-only when a standard method first needs it. One short module lock guards that creation, and the state of a future that
+only when a standard method first needs it. `futures_lock` guards that creation, and the state of a future that
 has no condition. Once a future has one, the condition guards its state and its waiters, as the standard library
 expects. A channel's lock is always taken before a condition.
 """
@@ -23,11 +23,11 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
+from zcluster.client.channel import futures_lock
 from zcluster.client.shield import interruptible, shielded
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import reduce_future
-from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.tasks.client.callbacks import Callbacks
@@ -41,9 +41,6 @@ CANCELLED: Final = "CANCELLED_AND_NOTIFIED"
 FINISHED: Final = "FINISHED"
 _CANCELLED_STATES: Final = frozenset({"CANCELLED", CANCELLED})
 _DONE_STATES: Final = _CANCELLED_STATES | {FINISHED}
-
-_state_lock = threading.RLock()  # a finalizer may ask for a result
-liveness.after_fork(_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
 class TaskFuture(Future[T]):
@@ -92,7 +89,7 @@ class TaskFuture(Future[T]):
     def _condition(self) -> threading.Condition:  # type: ignore[override]
         condition = self._made_condition
         if condition is None:
-            with _state_lock:
+            with futures_lock:
                 condition = self._made_condition
                 if condition is None:
                     self._waiters, self._done_callbacks = [], []
@@ -164,7 +161,7 @@ class TaskFuture(Future[T]):
             self._finish(CANCELLED, False)
 
     def _finish(self, state: str, has_failed: bool) -> None:
-        with _state_lock:
+        with futures_lock:
             condition = self._made_condition
             if condition is None:
                 self._state = state
@@ -227,7 +224,7 @@ class TaskFuture(Future[T]):
         encoded = self._outcome
         if encoded is not None:
             decoded = payload.outcome(*encoded)
-            with _state_lock:  # the first thread wins, so that all threads get the same object
+            with futures_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
                     self._result, self._exception = decoded
                     if self._keeps_original and (decoded[1] is not None or type(decoded[0]) not in payload.ATOMS):

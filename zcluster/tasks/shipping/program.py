@@ -237,6 +237,7 @@ class Program:
         """Do `prepare` and then `add_arguments`. Raises: Unpicklable."""
         return self.add_arguments(self.prepare(function, options), args, kwargs, files)
 
+    @shielded
     def add_arguments(
         self,
         prepared: PreparedCall,

@@ -1,0 +1,205 @@
+"""Real timers, and exceptions from another thread, interrupt a program beside a second thread, a lease and a watch."""
+
+import ctypes
+import itertools
+import random
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import pytest
+
+import zcluster
+from tests.depth import PACE_S, SEED, deep
+from tests.e2e.interruptions.calls import WAIT_S
+from tests.polling import until
+from zcluster.coordination import Lock
+
+pytestmark = pytest.mark.slow
+
+
+class TimeIsUpError(Exception):
+    pass
+
+
+@contextmanager
+def handling(number, handler):
+    earlier = signal.signal(number, lambda number, frame: handler())
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(number, earlier)
+
+
+@contextmanager
+def second_thread(client, key, tolerated=()):
+    """Increment `key` beside the block, and check each answer."""
+    stop = threading.Event()
+
+    def count():
+        least = most = 0
+        while not stop.wait(PACE_S / 10):
+            most += 1
+            with suppress(*tolerated):
+                answer = client.kv.increment(key, timeout=WAIT_S)
+                assert least < answer <= most
+                least = answer
+        return least
+
+    with ThreadPoolExecutor(1) as threads:
+        counted = threads.submit(count)
+        try:
+            yield
+            until(lambda: counted.done() or client.kv.get(key, timeout=WAIT_S))
+        finally:
+            stop.set()
+        assert counted.result() > 0
+
+
+def mixed_calls(client, name, token):
+    assert client.kv.increment(f"{name}/{token}", timeout=WAIT_S) == 1
+    assert client.submit(str, token).result(WAIT_S) == str(token)
+    with Lock(client, name, ttl=10 * WAIT_S, timeout=WAIT_S):
+        assert client.kv.get(f"{name}/{token}", timeout=WAIT_S) == b"1"
+
+
+def test_timers_disturb_no_other_call_thread_lease_or_watch(client, witness):
+    chance = random.Random(SEED)
+    heartbeats = []
+    is_armed = False
+
+    def on_timer():
+        if chance.random() < 0.5:
+            heartbeats.append(client.kv.increment("timers-heartbeat", timeout=WAIT_S))
+        elif is_armed:
+            raise TimeIsUpError
+
+    lease = client.lease(ttl=WAIT_S)
+    watch = client.kv.watch("timers/")
+    interruptions = 0
+    with handling(signal.SIGALRM, on_timer), second_thread(client, "timers-beside"):
+        for token in itertools.count():
+            try:
+                is_armed = True
+                signal.setitimer(signal.ITIMER_REAL, chance.uniform(0.00001, 0.002))
+                mixed_calls(client, "timers", token)
+                signal.setitimer(signal.ITIMER_REAL, 0)
+                is_armed = False
+            except TimeIsUpError:
+                is_armed = False
+                interruptions += 1
+            if interruptions >= deep(150):
+                break
+    mixed_calls(client, "timers", "last")
+    assert heartbeats == list(range(1, len(heartbeats) + 1))
+    stored = witness.kv.list("timers/")
+    assert set(stored.values()) == {b"1"}
+    assert Counter(watch.next(WAIT_S).key for _ in stored) == Counter(list(stored))
+    assert lease.revoke()
+
+
+def test_a_lease_is_renewed_while_a_handler_sleeps_in_the_middle_of_a_call(client):
+    def wait_for_renewal():
+        valid_until = lease.valid_until
+        until(lambda: lease.valid_until > valid_until)
+        client.stream("slow-handler").append(b"from the handler")
+
+    with client.lease(ttl=6) as lease, handling(signal.SIGALRM, wait_for_renewal):
+        reader = client.stream("slow-handler").read(0, follow=True)
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        assert reader.next(WAIT_S).value == b"from the handler"
+        assert lease.alive
+
+
+def test_a_handler_that_would_wait_for_the_call_it_has_interrupted_is_refused(client, witness):
+    lock = Lock(client, "contended", timeout=WAIT_S)
+    reader = client.stream("contended").read(0, follow=True)
+
+    def call_again(call, let_outer_call_end):
+        with pytest.raises(zcluster.Conflict, match="Set a flag"):
+            call()
+        let_outer_call_end()
+
+    rival = Lock(witness, "contended")
+    with ThreadPoolExecutor(1) as other_thread:
+        other_thread.submit(rival.acquire).result()
+        with handling(signal.SIGALRM, lambda: call_again(lock.acquire, lambda: other_thread.submit(rival.release))):
+            signal.setitimer(signal.ITIMER_REAL, 0.5)
+            lock.acquire()
+    lock.release()
+    with handling(signal.SIGALRM, lambda: call_again(reader.next, lambda: client.stream("contended").append(b"1"))):
+        signal.setitimer(signal.ITIMER_REAL, 0.5)
+        assert reader.next(WAIT_S).value == b"1"
+
+
+def raise_at(step, call):
+    """Raise at a function's start or after a call into C, where Python delivers what another thread has sent."""
+
+    def count(frame, event, argument):
+        nonlocal step
+        if event in ("call", "c_return") and frame.f_globals["__name__"].startswith("zcluster."):
+            step -= 1
+            if step == 0:
+                raise TimeIsUpError
+
+    try:
+        sys.setprofile(count)
+        with suppress(TimeIsUpError):
+            call()
+    finally:
+        sys.setprofile(None)
+    return step <= 0
+
+
+def test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_no_answer(client, witness):
+    lease = client.lease(ttl=WAIT_S)
+    with second_thread(client, "sent-beside", tolerated=[zcluster.Unknown]):
+        for step in itertools.count(1):
+            assert client.kv.increment("sent-steady", 1000, timeout=WAIT_S) == 1000 * step
+            if not raise_at(step, lambda: client.kv.increment(f"sent/{step}", timeout=WAIT_S)):  # noqa: B023
+                break
+    assert step > 30
+    assert set(witness.kv.list("sent/").values()) == {b"1"}
+    keeper_of_lease = client.kv.backend._connected().session.standing._sources.values()
+    assert any(lease in getattr(source, "all_leases", list)() for source in keeper_of_lease)
+
+
+def test_a_watch_says_so_if_such_an_exception_may_have_cost_it_changes(client, monkeypatch):
+    def fail(*arguments):
+        raise MemoryError
+
+    watch = client.kv.watch("damaged/")
+    connection = client.kv.backend._connected()
+    with connection.channel.lock:  # so that no other thread meets the failure
+        monkeypatch.setattr(connection.session, "write", fail)
+    with pytest.raises(MemoryError):
+        client.kv.put("damaged/1", b"")
+    with pytest.raises(zcluster.Compacted, match="watch again"):
+        watch.next(WAIT_S)
+    assert client.kv.increment("damaged/2", timeout=WAIT_S) == 1
+
+
+def test_a_thread_that_gets_a_time_limit_from_outside_leaves_the_client_usable(client):
+    """Dramatiq and stopit end a thread's work in this way."""
+    chance = random.Random(SEED)
+
+    def work(began):
+        with suppress(TimeIsUpError):
+            began.set()
+            while True:
+                client.kv.increment("limited", timeout=WAIT_S)
+
+    for round_number in range(1, deep(30) + 1):
+        began = threading.Event()
+        thread = threading.Thread(target=work, args=(began,))
+        thread.start()
+        began.wait()
+        time.sleep(chance.uniform(0, 0.003))  # the moment of the interruption, and not a wait for a state
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(TimeIsUpError))
+        thread.join()
+        assert client.kv.increment("after-limit", -1, timeout=WAIT_S) == -round_number

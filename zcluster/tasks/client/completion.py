@@ -1,0 +1,133 @@
+"""`wait` and `as_completed`, with the results of those in `concurrent.futures`, for `Client`.
+
+The standard ones hold the conditions of all futures in code that a signal handler can interrupt. A handler that raised
+there would leave a condition locked, and the connection would hang when it completes that future.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, Future
+from typing import Any, TypeVar, cast
+
+from zcluster.client.shield import Doorbell, interruptible, shielded
+from zcluster.errors import InvalidInput
+from zcluster.tasks.client.task_future import CANCELLED, FINISHED
+
+F = TypeVar("F", bound=Future[Any])
+
+
+class _Waiter:
+    """Collects futures as they finish. A future calls its `add_...` methods, as those of a standard waiter.
+
+    Attributes:
+        finished: The futures that are done, in that order.
+        has_failure: One of them has raised an exception.
+    """
+
+    def __init__(self, futures: Iterable[Future[Any]], timeout: float | None) -> None:
+        self.futures = dict.fromkeys(futures)
+        self.finished: deque[Future[Any]] = deque()
+        self.has_failure = False
+        self.timeout = timeout
+        self._needed = 1
+        self._bell = Doorbell()
+        self._deadline = None
+        if timeout is not None:
+            self._deadline = time.monotonic() + timeout
+
+    def add_result(self, future: Future[Any]) -> None:
+        self.finished.append(future)
+        if len(self.finished) >= self._needed:
+            self._bell.set()
+
+    add_cancelled = add_result
+
+    def add_exception(self, future: Future[Any]) -> None:
+        self.finished.append(future)
+        self.has_failure = True
+        self._bell.set()
+
+    @shielded
+    def attach(self) -> list[Future[Any]]:
+        """Begin to collect. Return the futures that are done already."""
+        done = []
+        for future in self.futures:
+            with future._condition:
+                if future._state in (CANCELLED, FINISHED):
+                    self.finished.append(future)
+                    done.append(future)
+                else:
+                    future._waiters.append(cast("Any", self))
+        return done
+
+    @shielded
+    def detach(self) -> None:
+        for future in self.futures:
+            with future._condition:
+                if self in future._waiters:
+                    future._waiters.remove(cast("Any", self))
+
+    def sleep(self, needed: int, until_failure: bool = False) -> bool:
+        """Wait until `needed` futures are in `finished`. Return False at the deadline."""
+        self._needed = needed
+        while True:
+            self._bell.clear()
+            if len(self.finished) >= needed or (until_failure and self.has_failure):
+                return True
+            seconds = None
+            if self._deadline is not None:
+                seconds = max(0.0, self._deadline - time.monotonic())
+            if not interruptible(self._bell.wait, seconds):
+                return False
+
+
+def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple[set[F], set[F]]:
+    """Return the futures that are done and the others. Raises: InvalidInput."""
+    if return_when not in (ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION):
+        raise InvalidInput(f"return_when must be ALL_COMPLETED, FIRST_COMPLETED or FIRST_EXCEPTION: {return_when!r}")
+    waiter = _Waiter(futures, timeout)
+    needed = len(waiter.futures)
+    if return_when == FIRST_COMPLETED:
+        needed = min(needed, 1)
+    until_failure = return_when == FIRST_EXCEPTION
+    try:
+        done_before = waiter.attach()
+        if not (until_failure and any(map(_has_failed, done_before))):
+            waiter.sleep(needed, until_failure)
+    finally:
+        waiter.detach()
+    done = set(waiter.finished)
+    result = concurrent.futures._base.DoneAndNotDoneFutures(done, waiter.futures.keys() - done)
+    return cast("tuple[set[F], set[F]]", result)
+
+
+def as_completed(futures: Iterable[F], timeout: float | None) -> Iterator[F]:
+    """Yield each future once, when it is done, and keep no reference to it afterwards. Raises: TimeoutError."""
+    waiter = _Waiter(futures, timeout)
+    total = len(waiter.futures)
+    try:
+        waiter.attach()
+        while waiter.futures:
+            if not waiter.finished and not waiter.sleep(1):
+                raise TimeoutError(f"{len(waiter.futures)} (of {total}) futures unfinished")
+            yield cast("F", _take_finished(waiter))
+    finally:
+        waiter.detach()
+
+
+@shielded
+def _take_finished(waiter: _Waiter) -> Future[Any]:
+    future = waiter.finished.popleft()
+    del waiter.futures[future]
+    with future._condition:
+        if waiter in future._waiters:
+            future._waiters.remove(cast("Any", waiter))
+    return future
+
+
+def _has_failed(future: Future[Any]) -> bool:
+    return not future.cancelled() and future.exception() is not None
