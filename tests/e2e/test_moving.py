@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 
@@ -95,10 +94,9 @@ def make_environment(directory: Path) -> None:
     venv.create(directory, symlinks=True)
     (packages,) = directory.glob("lib/python*/site-packages")
     (packages / "borrowed.pth").write_text(f"import site; site.addsitedir({site.getsitepackages()[0]!r})\n")
-    (packages / "zcluster").symlink_to(Path(zcluster.__file__).parent)
     script = directory / "bin" / "zcluster"
     python = shlex.quote(str(directory / "bin" / "python"))
-    script.write_text(f'#!/bin/sh\nPYTHONPATH={shlex.quote(str(packages))} exec {python} -P -m zcluster "$@"\n')
+    script.write_text(f'#!/bin/sh\nexec {python} -P -m zcluster "$@"\n')
     script.chmod(0o755)
 
 

@@ -254,8 +254,8 @@ class Cluster(Access):
     ) -> list[str]:
         """Restart nodes one at a time, waiting after each until it responds and there is a leader.
 
-        "all" excludes nodes that are being removed. After an upgrade, it also restarts the router, and the job
-        runners if the task protocol has changed.
+        "all" excludes nodes that are being removed, and "jobs" the job runners that retire. After an upgrade, "all"
+        also restarts the router, and the job runners if the task protocol has changed.
 
         Args:
             timeout: seconds for each node's clean stop.
@@ -271,6 +271,8 @@ class Cluster(Access):
         for name in selected:
             if selector == "all" and name not in self.staying:
                 continue
+            if self._is_retiring(name) and name not in selector.split(","):
+                continue
             names.append(name)
             began = time.monotonic()
             progress(name, None)
@@ -285,6 +287,12 @@ class Cluster(Access):
         if changes_protocol:
             self._restart_refused_job_runners(timeout, progress)
         return names
+
+    def _is_retiring(self, name: str) -> bool:
+        """Whether this is a job runner that has been replaced or undeployed, and only finishes its jobs."""
+        if not name.startswith(f"{deployments.JOBS}."):
+            return False
+        return all(deployment.name != name for deployment in deployments.read_valid(self.directory))
 
     def _has_other_task_protocol(self) -> bool:
         if self.identity("router") is None:

@@ -101,11 +101,16 @@ def import_traceback(error: BaseException) -> str:
     return "".join(described.format()) if described.stack or isinstance(cause, SyntaxError) else ""
 
 
-def _pass_on_python(paths: Iterable[str]) -> None:
-    """Let the commands that jobs run find this virtual environment and import path, not those of the supervisor."""
-    first = {"PYTHONPATH": list(paths), "PATH": []}
-    if sys.prefix != sys.base_prefix:
-        os.environ["VIRTUAL_ENV"], first["PATH"] = sys.prefix, [os.path.dirname(sys.executable)]
+def _pass_on_python(deployment: Deployment) -> None:
+    """Let the commands that jobs run find this Python and import path, not those of the supervisor."""
+    first = {"PYTHONPATH": list(deployment.paths), "PATH": []}
+    is_virtual = sys.prefix != sys.base_prefix
+    if is_virtual:
+        os.environ["VIRTUAL_ENV"] = sys.prefix
+    elif deployment.python:  # such as a conda environment
+        os.environ.pop("VIRTUAL_ENV", None)
+    if is_virtual or deployment.python:
+        first["PATH"] = [os.path.dirname(sys.executable)]
     for name, entries in first.items():
         if entries:
             inherited = os.environ.get(name, os.defpath if name == "PATH" else "").split(os.pathsep)
@@ -119,7 +124,7 @@ def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
         raise InvalidInput(f"cannot enter {deployment.directory}: {error.strerror}") from None
     os.environ["PWD"] = deployment.directory
     sys.path[:0] = deployment.paths
-    _pass_on_python(deployment.paths)
+    _pass_on_python(deployment)
     if deployment.env_file is not None:
         use_env_file(Path(deployment.env_file))
     return load(spec, deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s)

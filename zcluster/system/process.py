@@ -135,18 +135,21 @@ def read_environment(pid: int, prefix: bytes = b"ZCLUSTER_") -> dict[str, str]:
 
 
 def runs_other_installation(pid: int) -> bool:
-    """Whether the children of a zcluster process would import zcluster from another place than ours would."""
+    """Whether the children of a zcluster process would use another Python environment or zcluster than ours would."""
     arguments, environment = platform.command_line(pid), platform.environment_of(pid)
     if not (arguments and environment):
         return False
     return _installation(arguments[0], environment) != _installation(sys.executable, child_environment())
 
 
-def _installation(executable: str, environment: dict[str, str]) -> str:
-    """The directory of PYTHONPATH that has zcluster, or else the directory of the interpreter."""
+def _installation(executable: str, environment: dict[str, str]) -> list[str]:
+    """Return the directory of the interpreter, and the first directory of PYTHONPATH that has zcluster, if any.
+
+    Two environments may share one clone of zcluster, so that directory alone does not tell them apart.
+    """
     paths = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
-    roots = (path for path in paths if os.path.exists(f"{path}/zcluster/__init__.py"))
-    return os.path.realpath(next(roots, os.path.dirname(executable)))
+    roots = [path for path in paths if os.path.exists(f"{path}/zcluster/__init__.py")]
+    return [os.path.realpath(path) for path in (os.path.dirname(executable), *roots[:1])]
 
 
 def find_processes(directory: Path | str) -> list[tuple[int, dict[str, str]]]:

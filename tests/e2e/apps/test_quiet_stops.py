@@ -60,7 +60,7 @@ def test_requested_stops_are_not_reported_as_crashes(tmp_path: Path, monkeypatch
 
         undeploy(cluster, ["with_thread", "with_destructor"])
         Path("hold").touch()
-        cluster.restart(names["with_slow_import"])
+        assert cluster.restart("jobs") == [names["with_slow_import"]]  # the other two are still retiring
         until(Path("held").exists)
         Path("held").unlink()
         cluster.restart(names["with_slow_import"])
