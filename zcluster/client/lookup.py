@@ -14,6 +14,7 @@ from zcluster.base.types import Nanoseconds, ReplicaId
 from zcluster.client.session import ClientSession, Nodes
 from zcluster.config import CLIENT, ClusterSpec, command, load_spec
 from zcluster.errors import Error, NotRunning
+from zcluster.system.node_failures import why_nodes_failed
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
 
@@ -58,10 +59,10 @@ class Lookup:
         return name or f"replica {replica}"
 
     def _why_silent(self) -> str:
-        """Return `why_silent`, cached briefly because many callers may time out at once."""
+        """Explain why all or some nodes are silent. The text is cached briefly: many callers may time out at once."""
         now = time.monotonic_ns()
         if now - self._reason[0] > REREAD_NS:
-            self._reason = (now, why_silent(self.spec))
+            self._reason = (now, why_silent(self.spec) or why_nodes_failed(self.spec))
         return self._reason[1]
 
     def follow(self) -> bool:
@@ -131,7 +132,7 @@ def why_silent(spec: ClusterSpec) -> str:
         return f"Cluster {spec.name!r} got new keys when its group was changed; restart this program"
     if any((spec.path / "run" / f"{node.name}.json").exists() for node in fresh.nodes):  # `down` removes them
         return ""
-    return f"Cluster {spec.name!r} is stopped; start it: {command(spec.path)} up"
+    return why_nodes_failed(spec) or f"Cluster {spec.name!r} is stopped; start it: {command(spec.path)} up"
 
 
 def random_number() -> int:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from zcluster.client.lookup import Lookup, why_silent
 from zcluster.config import ClusterSpec, NodeSpec, Settings, save_spec
 from zcluster.system import run_files
 from zcluster.system.node_failures import why_nodes_failed
@@ -35,7 +37,16 @@ def spec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterSpec:
 @pytest.mark.parametrize("text", ["DiskFull: /data: No space left on device\n", ""])
 def test_a_full_disk_is_named(spec: ClusterSpec, text: str) -> None:
     (spec.path / "run" / "n1.error").write_text(text)
-    assert f"disk of {spec.directory} is full" in why_nodes_failed(spec)
+    assert f"disk of {spec.directory} is full" in why_silent(spec)
+
+
+def test_a_client_is_told_of_a_full_disk_while_some_node_still_runs(spec: ClusterSpec) -> None:
+    (spec.path / "run" / "n1.error").touch()
+    (spec.path / "run" / "n2.json").touch()
+    two = msgspec.structs.replace(spec, nodes=(*spec.nodes, NodeSpec("n2", 2)))
+    save_spec(two)
+    assert why_silent(two) == ""
+    assert "is full" in Lookup(two, 0)._why_silent()
 
 
 def test_a_disk_without_room_for_the_error_file_is_full_too(spec: ClusterSpec, monkeypatch) -> None:
