@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, Future
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from zcluster.client.shield import Doorbell, interruptible, shielded
@@ -67,9 +68,11 @@ class _Waiter:
     @shielded
     def detach(self) -> None:
         for future in self.futures:
-            with future._condition:
-                if self in future._waiters:
-                    future._waiters.remove(cast("Any", self))
+            self.detach_from(future)
+
+    def detach_from(self, future: Future[Any]) -> None:
+        with future._condition, suppress(ValueError):  # it was done before `attach`
+            future._waiters.remove(cast("Any", self))
 
     def sleep(self, needed: int, until_failure: bool = False) -> bool:
         """Wait until `needed` futures are in `finished`. Return False at the deadline."""
@@ -123,9 +126,7 @@ def as_completed(futures: Iterable[F], timeout: float | None) -> Iterator[F]:
 def _take_finished(waiter: _Waiter) -> Future[Any]:
     future = waiter.finished.popleft()
     del waiter.futures[future]
-    with future._condition:
-        if waiter in future._waiters:
-            future._waiters.remove(cast("Any", waiter))
+    waiter.detach_from(future)
     return future
 
 
