@@ -116,9 +116,22 @@ def _key_of(entry: Entry) -> str:
 def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
     """Format the log lines since the test began. A line without a timestamp belongs to the line above it."""
     shown = list(dropwhile(lambda line: not _TIME.match(line.text) or line.text < began_at, lines))
+    shown = _without_job_wrappers(shown)
     return [f"{line.process:<10}| {escape_lines(line.text[:LINE_MAX])}" for line in shown] or [
         "nothing since the test began"
     ]
+
+
+def _without_job_wrappers(lines: Sequence[Line]) -> list[Line]:
+    """Drop the traceback of the task around a failed job. It has none of the job's frames."""
+    kept: list[Line] = []
+    for line in lines:
+        if not line.text.lstrip().startswith("zcluster.jobs.execute.AttemptFailed"):
+            kept.append(line)
+            continue
+        while kept and not _TIME.match(kept[-1].text):
+            kept.pop()
+    return kept
 
 
 def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, engine: str) -> list[str]:

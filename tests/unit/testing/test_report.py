@@ -6,8 +6,9 @@ from typing import Any
 
 from zcluster.base import wire
 from zcluster.checker.verdict import check_record
+from zcluster.cli.history import Line
 from zcluster.testing.recording import Entry, history
-from zcluster.testing.report import OPERATIONS_SHOWN, complaint, timeline
+from zcluster.testing.report import OPERATIONS_SHOWN, complaint, log_lines, timeline
 
 SECOND = 1_000_000_000
 
@@ -54,6 +55,14 @@ def test_the_keys_of_jobs_are_left_out() -> None:
     ]
     (line,) = timeline([], entries, 0, "raft")[1:]
     assert line.endswith('together put users/ada "new"')
+
+
+def test_the_logs_keep_a_tasks_traceback_but_not_the_one_around_a_job() -> None:
+    header = "    Traceback (most recent call last):"
+    task = ["2027-01-01T00:00:01 task add failed", header, "    ValueError: no"]
+    job = ["2027-01-01T00:00:02 task shop:send failed", header, "    zcluster.jobs.execute.AttemptFailed: no"]
+    lines = log_lines([Line("n1.w1", text) for text in task + job], "2027")
+    assert [line.partition("| ")[2] for line in lines] == [*task, job[0]]
 
 
 def test_complaint_names_what_nobody_wrote() -> None:
