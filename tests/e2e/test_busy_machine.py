@@ -57,6 +57,7 @@ def test_nodes_that_only_answer_late_are_no_lost_quorum(cluster: zcluster.LocalC
         cluster.backup(tmp_path / "backup", timeout=0.01)
     with pytest.raises(zcluster.Timeout, match="short of processor time"):
         operations.resolve(cluster, "leader")
+    assert "short of processor time" in z("-c", str(cluster.directory), "jobs", code=7).stderr
     monkeypatch.setattr("zcluster.admin.cluster.ask", Mock(return_value={}))
     with pytest.raises(zcluster.Timeout):
         cluster.checkpoint()

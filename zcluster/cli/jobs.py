@@ -66,13 +66,16 @@ def jobs(ctx: click.Context, app: App) -> None:
     if ctx.invoked_subcommand is not None:
         return
     from zcluster.base.problems import text
-    from zcluster.errors import NoQuorum
+    from zcluster.errors import NoQuorum, Timeout
+    from zcluster.status.judge import BUSY_ADVICE, may_have_quorum
 
     cluster = app.running_cluster()
     status = cluster.describe()
     if status.job_queues is None and status.quorum:  # an election is under way, or a node is starting
         cluster.wait_leader()
         status = cluster.describe()
+    if status.job_queues is None and may_have_quorum(status):
+        raise Timeout(f"the jobs could not be read in time, although enough nodes are running. {BUSY_ADVICE}")
     if status.job_queues is None:
         judged = status.summary
         raise NoQuorum(f"the jobs cannot be read: {text(judged, app.command) or 'no answer'}").because(judged)
