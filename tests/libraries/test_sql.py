@@ -83,7 +83,7 @@ def test_a_done_workflow_has_its_row_once(postgresql, client, function, steps):
         assert client.kv.get(f"calls/{function}") == b"1"  # the step that only reads has not run again
 
 
-@pytest.mark.parametrize("function", ["with_django:abort", "with_sqlalchemy:abort"])
+@pytest.mark.parametrize("function", ["with_django:abort", "with_sqlalchemy:abort", "with_sqlalchemy:abort_session"])
 def test_a_step_is_not_done_if_the_commit_was_a_rollback(postgresql, client, function):
     info = client.jobs.enqueue(function, function).wait(60)
     assert (info.state, info.steps, rows_named(postgresql, function)) == ("done", [], 0)

@@ -20,6 +20,7 @@ from sqlalchemy.sql.expression import RollbackToSavepointClause, SavepointClause
 from zcluster.databases.writes import Block, Write, aborts_transaction, may_write, running_block
 
 _KEY: Final = "zcluster.writes"
+_HISTORIES_KEY: Final = "zcluster.histories"
 
 _sessions: Final[ContextVar[weakref.WeakKeyDictionary[Any, Block | None]]] = ContextVar("zcluster.databases.sessions")
 """The sessions that the current job has used, each with the block that did so last."""
@@ -41,6 +42,7 @@ def _add_listeners() -> None:
     event.listen(Engine, "handle_error", _after_error)
     event.listen(orm.Session, "after_transaction_create", _note_session)
     event.listen(orm.Session, "after_attach", _note_session)
+    event.listen(orm.Session, "after_begin", _note_connection)
     event.listen(orm.Session, "after_commit", _after_session_commit)
     event.listen(orm.Session, "after_soft_rollback", _after_session_rollback)
 
@@ -107,13 +109,17 @@ def _record(block: Block, connection: Any, history: History | None, statement: s
         return
     if _commits_each_statement(connection) or not may_write(statement):
         return
-    transaction = connection.get_transaction()
-    if history is None:
-        history = connection.info[_KEY] = History(transaction)
-        _watch_commits(connection.dialect)
-    write = ConnectionWrite(transaction)
-    history.entries.append(write)
+    _watch_commits(connection.dialect)
+    write = ConnectionWrite(connection.get_transaction())
+    _history_of(connection).entries.append(write)
     block.add(write)
+
+
+def _history_of(connection: Any) -> History:
+    history: History | None = connection.info.get(_KEY)
+    if history is None or history.transaction() is not connection.get_transaction():
+        history = connection.info[_KEY] = History(connection.get_transaction())
+    return history
 
 
 def _commits_each_statement(connection: Any) -> bool:
@@ -163,6 +169,15 @@ def _note_session(session: Any, *details: object) -> None:
         sessions[session] = running_block()
 
 
+def _note_connection(session: Any, transaction: Any, connection: Any) -> None:
+    """Keep the histories of a session's present transaction, which tell whether its commit was one."""
+    histories = [each for each in session.info.get(_HISTORIES_KEY, ()) if getattr(each.transaction(), "is_active", False)]
+    history = _history_of(connection)
+    if history not in histories:
+        histories.append(history)
+    session.info[_HISTORIES_KEY] = histories
+
+
 def unflushed(block: Block) -> Unflushed:
     """Return the changes that the current job's sessions hold, except those of blocks that run beside this one."""
     sessions = [session for session, user in _sessions.get().copy().items() if not block.is_beside(user)]
@@ -196,8 +211,9 @@ def _are_identical(values: list[object], others: list[object]) -> bool:
 def _after_session_commit(session: Any) -> None:
     if session.in_nested_transaction():  # only a savepoint was released
         return
+    is_aborted = any(history.is_aborted for history in session.info.pop(_HISTORIES_KEY, ()))
     for write in session.info.pop(_KEY, ()):
-        if write.is_open():
+        if write.is_open() and not is_aborted:
             write.note_commit()
 
 

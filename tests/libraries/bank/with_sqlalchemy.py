@@ -127,6 +127,14 @@ def abort(name):
 
 
 @zcluster.job
+def abort_session(name):
+    with Session.begin() as session:
+        zcluster.current_job().step("book", session.add, Payment(name=name))
+        with suppress(DataError):
+            session.scalar(select(func.count() / 0).select_from(Payment))
+
+
+@zcluster.job
 def abort_savepoint(name):
     with engine.begin() as connection:
         zcluster.current_job().step("book", insert_row, connection, name)
