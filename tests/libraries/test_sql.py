@@ -63,7 +63,7 @@ def test_a_wait_that_rolls_a_step_back_fails_with_advice(postgresql, client, fun
         ("with_django:wait_in_hook", ["book", "cool off"]),
         ("with_django:retry", ["read", "book"]),
         ("with_django:crash", ["book", "outer"]),
-        ("with_django:undo_savepoint", ["book"]),
+        ("with_django:undo_savepoint", ["book", "cool off"]),
         ("with_django:fail_after_commit", ["book"]),
         ("with_sqlalchemy:pay", ["book", "cool off"]),
         ("with_sqlalchemy:wait_around_read", ["read", "unrelated", "cool off"]),

@@ -171,7 +171,9 @@ def _note_session(session: Any, *details: object) -> None:
 
 def _note_connection(session: Any, transaction: Any, connection: Any) -> None:
     """Keep the histories of a session's present transaction, which tell whether its commit was one."""
-    histories = [each for each in session.info.get(_HISTORIES_KEY, ()) if getattr(each.transaction(), "is_active", False)]
+    histories = [
+        each for each in session.info.get(_HISTORIES_KEY, ()) if getattr(each.transaction(), "is_active", False)
+    ]
     history = _history_of(connection)
     if history not in histories:
         histories.append(history)

@@ -380,7 +380,7 @@ class Run:
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._journal.check_going()
-        if self._uncommitted.forget_if_rolled_back(checked_name("the name of a step", name)):
+        if checked_name("the name of a step", name) in self._used and self._uncommitted.allow_repeat(name):
             self._used.discard(name)
         self._check_unused(name)
         stored = self._journal.steps.get(name)

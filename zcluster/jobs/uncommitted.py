@@ -19,6 +19,7 @@ from zcluster.databases.writes import Write as SqlWrite
 from zcluster.errors import Conflict
 from zcluster.jobs.journal import LOGGER, Journal, Replaced, Suspend, step_write
 from zcluster.jobs.transitions import Write
+from zcluster.jobs.values import NONE
 
 NAMES_MAX: Final = 5
 
@@ -44,6 +45,7 @@ class UncommittedSteps:
         self._journal = journal
         self._steps: dict[str, Step] = {}
         self._open_at_wait: list[str] = []
+        self._repeats: dict[str, int] = {}
         self._lock = threading.Lock()  # steps and commits may come from several threads
 
     def store(self, name: str, value: bytes, block: Block) -> None:
@@ -74,14 +76,25 @@ class UncommittedSteps:
         with suppress(Replaced, Suspend):  # the journal raises them again; the library must finish its commit first
             self._journal.commit(step.record)
 
-    def forget_if_rolled_back(self, name: str) -> bool:
-        """Return whether a step was undone by a rollback, so that this run may try it again."""
+    def allow_repeat(self, name: str) -> bool:
+        """Return whether this run may use a step's name again, because a rollback has undone the step.
+
+        Each repeat is stored. A later run finds the step done, but may go through the same loop of transactions.
+        """
+        journal = self._journal
+        number = self._repeats.get(name, 0) + 1
+        repeat = f"repeat {number} {name}"
         with self._lock:
             step = self._steps.get(name)
-            if step is None or not step.is_rolled_back():
-                return False
-            del self._steps[name]
-            return True
+            is_rolled_back = step is not None and step.is_rolled_back()
+            if is_rolled_back:
+                del self._steps[name]
+        if not is_rolled_back and not (name in journal.steps and repeat in journal.outcomes):
+            return False
+        if repeat not in journal.outcomes:
+            journal.commit(step_write(journal.data.outcomes + repeat, "repeat", NONE))
+        self._repeats[name] = number
+        return True
 
     def note_wait(self) -> None:
         """Note that the run is about to end in order to wait."""

@@ -119,6 +119,7 @@ def undo_savepoint(name):
             run.step("book", book, name)
             raise LookupError
         run.step("book", book, name)
+    run.sleep("cool off", 0.01)
 
 
 @zcluster.job(retries=1, backoff=0.01)
