@@ -162,7 +162,10 @@ def schedule(
 @pass_app
 @click.pass_context
 def unschedule(ctx: click.Context, app: App, name: str) -> None:
-    """Delete the stored schedule NAME. The jobs that it has made stay. Exits 9 if there is none."""
+    """Delete the stored schedule NAME. The jobs that it has made stay. Exits 9 if there is none.
+
+    NAME may also be a function with cron= or every= that is no longer deployed.
+    """
     with app.connect() as client:
         is_deleted = client.jobs.unschedule(name)
     app.emit({"name": name, "deleted": is_deleted})

@@ -168,7 +168,9 @@ def _operand(text: str) -> tuple[str, ...]:
 
 def _module_of(function: str) -> str:
     """Return the module in a function's name, or a placeholder if the job was given a name of another form."""
-    module, colon, _ = function.partition(":")
+    from zcluster.jobs.records import HOOK_PREFIX  # a cluster without jobs needs none of their imports
+
+    module, colon, _ = function.removeprefix(HOOK_PREFIX).partition(":")
     return module if colon and all(part.isidentifier() for part in module.split(".")) else "MODULE"
 
 

@@ -44,7 +44,7 @@ def test_a_served_or_empty_queue_has_no_problem() -> None:
 
 
 def test_waiting_jobs_without_a_job_runner_name_their_module_once() -> None:
-    missing = {"shop:send": 2, "shop:bill": 1}
+    missing = {"shop:send": 2, "on_failure:shop:alert": 1}
     expected = (["jobs_without_runner"], ["zcluster jobs deploy shop"])
     assert explained(queue(3, 0, (), **missing)) == expected
     assert explained(queue(3, 0, ("draining",), **missing)) == expected
