@@ -43,6 +43,7 @@ def rows_named(postgresql, name):
         "with_django:wait_around_write",
         "with_sqlalchemy:wait_around_write",
         "with_sqlalchemy:wait_around_unflushed",
+        "with_sqlalchemy:wait_around_joined_session",
         "with_sqlalchemy:wait_around_async_write",
     ],
 )
@@ -68,6 +69,7 @@ def test_a_wait_that_rolls_a_step_back_fails_with_advice(postgresql, client, fun
         ("with_sqlalchemy:pay", ["book", "cool off"]),
         ("with_sqlalchemy:wait_around_read", ["read", "unrelated", "cool off"]),
         ("with_sqlalchemy:wait_after_commit", ["book", "cool off"]),
+        ("with_sqlalchemy:wait_after_joined_session", ["book", "cool off"]),
         ("with_sqlalchemy:wait_in_autocommit", ["book", "cool off"]),
         ("with_sqlalchemy:retry", ["book"]),
         ("with_sqlalchemy:fail_in_commit", ["book"]),

@@ -67,6 +67,10 @@ class History:
         self.entries: list[ConnectionWrite | str] = []
         self.is_aborted = False
 
+    def is_active(self) -> bool:
+        transaction = self.transaction()
+        return transaction is not None and bool(transaction.is_active)
+
     def roll_back_to(self, savepoint: str) -> None:
         """Undo the writes since a savepoint. One that is not listed is older than all of them."""
         while self.entries and self.entries[-1] != savepoint:
@@ -109,10 +113,14 @@ def _record(block: Block, connection: Any, history: History | None, statement: s
         return
     if _commits_each_statement(connection) or not may_write(statement):
         return
+    block.add(_add_write(connection))
+
+
+def _add_write(connection: Any) -> ConnectionWrite:
     _watch_commits(connection.dialect)
     write = ConnectionWrite(connection.get_transaction())
     _history_of(connection).entries.append(write)
-    block.add(write)
+    return write
 
 
 def _history_of(connection: Any) -> History:
@@ -151,6 +159,7 @@ class SessionWrite(Write):
     def __init__(self, session: Any) -> None:
         super().__init__()
         self.is_undone = False
+        self._outer: list[ConnectionWrite] = []
         self._root = weakref.ref(session.get_transaction())
         self.transactions: weakref.WeakSet[Any] = weakref.WeakSet()
         transaction = session.get_nested_transaction() or session.get_transaction()
@@ -158,7 +167,20 @@ class SessionWrite(Write):
             self.transactions.add(transaction)
             transaction = transaction.parent
 
+    def pass_on(self, connections: list[Any]) -> None:
+        """Note the session's commit. On these connections, the session has only joined a transaction that goes on."""
+        self._outer = [_add_write(connection) for connection in connections]
+        for write in self._outer:
+            write.on_commit.append(self._commit_after_outer)
+        self._commit_after_outer()
+
+    def _commit_after_outer(self) -> None:
+        if all(write.is_committed for write in self._outer):
+            self.note_commit()
+
     def is_open(self) -> bool:
+        if self._outer:
+            return not self.is_committed and not any(write.is_rolled_back() for write in self._outer)
         root = self._root()
         return not (self.is_committed or self.is_undone or root is None) and root.session.get_transaction() is root
 
@@ -171,9 +193,7 @@ def _note_session(session: Any, *details: object) -> None:
 
 def _note_connection(session: Any, transaction: Any, connection: Any) -> None:
     """Keep the histories of a session's present transaction, which tell whether its commit was one."""
-    histories = [
-        each for each in session.info.get(_HISTORIES_KEY, ()) if getattr(each.transaction(), "is_active", False)
-    ]
+    histories = [each for each in session.info.get(_HISTORIES_KEY, ()) if each.is_active()]
     history = _history_of(connection)
     if history not in histories:
         histories.append(history)
@@ -213,10 +233,13 @@ def _are_identical(values: list[object], others: list[object]) -> bool:
 def _after_session_commit(session: Any) -> None:
     if session.in_nested_transaction():  # only a savepoint was released
         return
-    is_aborted = any(history.is_aborted for history in session.info.pop(_HISTORIES_KEY, ()))
+    histories = session.info.pop(_HISTORIES_KEY, ())
+    is_aborted = any(history.is_aborted for history in histories)
+    connections = [history.transaction().connection for history in histories if history.is_active()]
+    joined = [connection for connection in connections if not _commits_each_statement(connection)]
     for write in session.info.pop(_KEY, ()):
         if write.is_open() and not is_aborted:
-            write.note_commit()
+            write.pass_on(joined)
 
 
 def _after_session_rollback(session: Any, transaction: Any) -> None:

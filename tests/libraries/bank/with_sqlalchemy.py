@@ -74,6 +74,24 @@ async def wait_around_async_write(name):
 
 
 @zcluster.job
+def wait_around_joined_session(name):
+    run = zcluster.current_job()
+    with engine.begin() as connection, Session(bind=connection) as session:
+        run.step("book", session.add, Payment(name=name))
+        session.commit()
+        run.sleep("cool off", 0.01)
+
+
+@zcluster.job
+def wait_after_joined_session(name):
+    run = zcluster.current_job()
+    with engine.begin() as connection, Session(bind=connection) as session:
+        run.step("book", session.add, Payment(name=name))
+        session.commit()
+    run.sleep("cool off", 0.01)
+
+
+@zcluster.job
 def wait_around_read(name):
     run = zcluster.current_job()
     with Session.begin() as session:
