@@ -284,7 +284,7 @@ class Cluster(Access):
             progress(name, time.monotonic() - began)
         if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
-        if changes_protocol:
+        if selector == "all":
             self._restart_refused_job_runners(timeout, progress)
         return names
 
@@ -303,7 +303,10 @@ class Cluster(Access):
     def _restart_refused_job_runners(self, timeout: float, progress: Callable[[str, float | None], None]) -> None:
         """Restart the job runners that the new router refuses. One with its own Python would only be refused again."""
         for deployment in deployments.read_valid(self.directory):
-            if not deployment.python and self.identity(deployment.name) is not None:
+            report = deployments.read_report(self.directory, deployment.name)
+            if deployment.python or report is None or report.error or self.identity(deployment.name) is None:
+                continue
+            if report.task_protocol != PROTOCOL:
                 self.restart(deployment.name, timeout=timeout, progress=progress)
 
     def _is_outdated(self, process: str) -> bool:

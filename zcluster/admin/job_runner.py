@@ -40,6 +40,7 @@ from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
 from zcluster.system.inputs import read_env_file
+from zcluster.tasks.protocol import PROTOCOL
 from zcluster.text.escaping import escape_lines
 from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner
@@ -195,7 +196,7 @@ def main(arguments: list[str]) -> int:
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
     marks.hold(directory)
-    started = Report(python=sys.executable, python_file=place_of(sys.executable))
+    started = Report(python=sys.executable, python_file=place_of(sys.executable), task_protocol=PROTOCOL)
     with ExitStack() as opened:
         try:
             contents, fork, warnings = _load(load_spec(directory), deployment)

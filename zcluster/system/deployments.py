@@ -120,6 +120,7 @@ class Report(Declared, frozen=True, kw_only=True):
     lacks_workers: bool = False  # that is the error
     python: str = ""  # the job runner's `sys.executable`; earlier releases report neither this nor the next
     python_file: str = ""  # `config.place_of` that executable at the start, which an upgrade in place changes
+    task_protocol: int = 0  # 0 for the releases before protocol 6
 
 
 class _File(msgspec.Struct, frozen=True):
