@@ -192,7 +192,7 @@ def test_result_does_not_overtake_output_that_is_being_read(
         runner.Runner(witness, -1, played.progress, witness, namespace, answers, NO_FILES).run()
         return b"x\n"
 
-    monkeypatch.setattr(runner, "_unread_bytes", lambda stream: 0)
+    monkeypatch.setattr("zcluster.platform.unread_bytes", lambda stream: 0)
     run_runner()
     assert answered == [1]
     writing = played.worker.output.open(1)
