@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.unit.node.shared_state import SECOND, A, Leader
 from zcluster.base import wire
 from zcluster.base.types import MS
@@ -160,3 +162,19 @@ def test_leases_are_kept_alive_during_a_long_deletion() -> None:
     leader.core.confirm()
     assert leader.turn() == [(A, request, wire.RESULT, [True])]
     assert len(leader.machine.kv) > 0
+
+
+def test_a_new_leader_counts_many_keys_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Millions of keys in one turn would take longer than the election timeout, under every leader."""
+    monkeypatch.setattr("zcluster.node.kv.leases.LOOKED_AT_MAX", 10)
+    leader = Leader(version=4)
+    leader.apply(*([wire.OP_PUT_TTL, f"k{number}", b"", 2_000] for number in range(95)))
+    serve(leader, SECOND)
+    leader = successor(leader)
+    leases = leader.machine.kv.leases
+    assert sum(leader.lease_clock.left_ms(leases, key, leader.now) is not None for key in leases.ttls) == 10
+    leader.apply([wire.OP_PUT_TTL, "k0", b"again", 10_000])  # before its turn has come
+    serve(leader, SECOND - TICK)
+    assert len(leader.machine.kv) == 95
+    serve(leader, 3 * SECOND)
+    assert dict(leader.machine.kv.items()) == {"k0": b"again"}

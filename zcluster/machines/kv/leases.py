@@ -14,7 +14,7 @@ the same on all replicas.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -74,6 +74,10 @@ class Leases:
     @property
     def ttl_key_count(self) -> int:
         return len(self.ttls) - len(self._keys)
+
+    def lease_ids(self) -> Iterable[int]:
+        """Return the leases, without the keys that have a ttl."""
+        return self._keys.keys()
 
     def largest_key_count(self) -> int:
         """Return the number of keys of the lease that has most."""

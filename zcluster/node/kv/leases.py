@@ -46,7 +46,7 @@ ENDED_MAX: Final = 500
 KEYS_MAX: Final = 10_000
 """Keys that one entry deletes with its leases, unless a single lease has more."""
 LOOKED_AT_MAX: Final = 10_000
-"""Leases that one turn examines, to end them or move them to a later list."""
+"""Leases that one turn examines, to count them, end them or move them to a later list."""
 IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
 IDLE_MAX: Final = 5_000
 """Leases that one entry marks as idle."""
@@ -75,6 +75,8 @@ class LeaseClock:
         self._expected_at: Nanoseconds = NEVER  # when the next turn is due at the latest
         self._known: dict[LeaseId, tuple[int, int]] = {}  # what the machine said of each; every grant is a new object
         self._ends: dict[LeaseId, Nanoseconds] = {}  # when it is over; it stands in a list of that tick or before
+        self._uncounted: list[LeaseId] = []  # what `_count_keys` still has to go through
+        self._counted_at: Nanoseconds = 0
         self._lists: dict[int, list[LeaseId]] = {}
         self._ticks: list[int] = []  # of the lists, as a heap
         self._standing = 0  # entries in the lists, those of leases that have gone included
@@ -103,6 +105,7 @@ class LeaseClock:
         if term != self._term:
             self._reset()
             self.counting, self._term = True, term
+            self._grants = leases.grants
             self._renew(leases, now)
         elif now - self._expected_at >= PAUSE:
             self._renew(leases, now)
@@ -113,6 +116,8 @@ class LeaseClock:
             replayed, self._replaying = self._replaying, self.ttl_clock.follow(leases, applied, now)
             if replayed and not self._replaying:  # once, and not in each turn of a long replay
                 self._renew(leases, now)
+        if self._uncounted:
+            self._count_keys(leases, now)
         if self._ending and applied >= self._ending_at:
             self._settle(leases)
         if not self._ending and not self.over:
@@ -121,7 +126,7 @@ class LeaseClock:
 
     def inherit(self, leases: Leases, now: Nanoseconds) -> None:
         """The entries of earlier leaders are applied: mark their leases as idle soon, unless they are kept alive."""
-        self._unheard = dict.fromkeys(lease for lease in leases.ttls if type(lease) is int)
+        self._unheard = dict.fromkeys(leases.lease_ids())
         self._idle_at = now + IDLE_AFTER
         self._set_due()
 
@@ -224,20 +229,40 @@ class LeaseClock:
 
     def _set_due(self) -> None:
         self.due = NEVER if self._ending else min(self._ticks[0] * TICK if self._ticks else NEVER, self._mark_at())
+        if self._uncounted and not self._ending:
+            self.due = self._counted_at
 
     def _renew(self, leases: Leases, now: Nanoseconds) -> None:
-        """Count everything from now on: a fresh ttl, or what the log says is left. Keys have no keep-alives that could
-        have been missed, so with a ttl clock they keep what was counted for them already."""
-        self._grants = leases.grants
-        known, ends, deadlines = self._known, self._ends, leases.deadlines
-        self._known = dict(leases.ttls)
-        self._ends = {lease: now + ttl_ms * MS for lease, (ttl_ms, _) in leases.ttls.items()}
-        clock_ms = leases.clock_ms
-        self._ends.update((lease, now + (deadline - clock_ms) * MS) for lease, deadline in deadlines.items())
-        for key, granted in known.items() if leases.has_clock else ():
-            if type(key) is str and leases.ttls.get(key) == granted:
-                self._ends[key] = min(self._ends[key], ends[key])
-        self._place_all()
+        """Count everything from now on: a fresh ttl, or what the log says is left.
+
+        Keys have no keep-alives that could have been missed, so with a ttl clock they keep what was counted for them
+        already. They may be millions, so later turns go through them (`_count_keys`).
+        """
+        if leases.grants != self._grants:
+            self._take_granted(leases, now)  # a key that was put again must not end by its earlier ttl meanwhile
+        for lease in leases.lease_ids() if leases.has_clock else leases.ttls:
+            self._count(leases, lease, now + leases.recorded_ms(lease) * MS)
+        self._uncounted = list(leases.ttls) if leases.has_clock else []
+
+    def _count_keys(self, leases: Leases, now: Nanoseconds) -> None:
+        """Count the next slice of `_uncounted`. The ttl clock is never ahead, so no key ends early."""
+        keys = self._uncounted[-LOOKED_AT_MAX:]
+        del self._uncounted[-LOOKED_AT_MAX:]
+        self._counted_at = now
+        for key in keys:
+            granted = leases.ttls.get(key)
+            if granted is None or type(key) is int:
+                continue
+            end = now + leases.recorded_ms(key) * MS
+            if self._known.get(key) == granted:
+                end = min(end, self._ends[key])
+            self._count(leases, key, end)
+
+    def _count(self, leases: Leases, lease: LeaseId, end: Nanoseconds) -> None:
+        if end < self._ends.get(lease, NEVER):
+            self._stand(lease, end)
+        self._known[lease] = leases.ttls[lease]
+        self._ends[lease] = end
 
     def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
         known, ends = self._known, self._ends
@@ -251,7 +276,7 @@ class LeaseClock:
             if end < stands_at:
                 self._stand(lease, end)
         self._grants = leases.grants
-        if self._standing > 2 * len(leases.ttls) + SPARE:  # most of them have gone
+        if self._standing > 2 * len(leases.ttls) + SPARE and not self._uncounted:  # most of them have gone
             self._known = dict(leases.ttls)
             self._ends = {lease: ends[lease] for lease in leases.ttls}
             self._place_all()
