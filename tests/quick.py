@@ -51,6 +51,7 @@ CHOSEN = {
     "operations.md": [
         "e2e/test_engines.py::test_a_backup_is_restored_into_the_other_engine",
         "e2e/supervisor/test_scale.py::test_client_finds_new_nodes",
+        "e2e/cli/test_config.py::test_replicas_agree_about_limits_through_kills_replays_and_interruptions",
         "e2e/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
     ],
     "metrics.md": ["e2e/test_metrics.py::test_counts_are_those_of_what_clients_did"],

@@ -61,7 +61,7 @@ def test_status_and_metrics_warn_before_the_quota(shared: zcluster.LocalCluster)
             "healthy",
             ["quota_near"],
         )
-        assert status["fix"][0].endswith("up --quota-bytes 2097152")
+        assert status["fix"][0].endswith("config set quota_bytes 2097152")
         values = {sample.metric: sample.value for sample in collect(shared)}
         assert 900_000 < values["zcluster_store_bytes"] < values["zcluster_store_quota_bytes"] == 1 << 20
         client.kv.delete("large")

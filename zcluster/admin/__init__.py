@@ -13,6 +13,7 @@ Each file imports only those above it:
     backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
     lifecycle    up, down, ls: by name, even if the cluster's description cannot be read
+    settings     change one setting: at once, or by a rolling restart
     deploy       deploy and undeploy modules of jobs
     apps         describe the deployed modules
     reload       start `jobs run` again when a source file changes

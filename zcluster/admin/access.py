@@ -167,6 +167,20 @@ class Control:
         Returns: False, if another command has started it meanwhile. Raises: NotRunning (it has been removed meanwhile),
             Conflict (a setting that cannot change), InvalidInput, Error.
         """
+        return self._prepare_stopped(settings_given, lambda: self.start(owner=owner))
+
+    def change_stopped(self, settings_given: Mapping[str, Any]) -> bool:
+        """Change settings of a stopped cluster, and leave it stopped. Returns and raises as `start_stopped` does."""
+
+        def remove_sockets() -> bool:
+            with suppress(OSError):
+                os.rmdir(load_spec(self.directory).socket_directory)  # it is made when the cluster is started
+            return True
+
+        return self._prepare_stopped(settings_given, remove_sockets)
+
+    def _prepare_stopped(self, settings_given: Mapping[str, Any], then: Callable[[], bool]) -> bool:
+        """Prepare a start, and return the result of `then`, which runs under the lock. False: it is running."""
         fence.check(self.directory)
         guests.require_owner(self.directory, "start it")
         held: list[int] = []
@@ -188,7 +202,7 @@ class Control:
                     prepare_start(spec, settings_given)
                 finally:
                     run_files.unlock(lock)
-                return self.start(owner=owner)
+                return then()
             return False
         finally:
             for descriptor in held:

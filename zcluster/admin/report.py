@@ -22,6 +22,7 @@ from zcluster.base.types import Index
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
 from zcluster.status.apps import describe_consumers, describe_services
+from zcluster.status.capacities import describe_capacities, describe_due_restarts
 from zcluster.status.digests import compare_digests
 from zcluster.status.judge import judge
 from zcluster.status.network import describe_network
@@ -119,10 +120,12 @@ def describe(
         installed_version=installed_version,
         ephemeral=spec.ephemeral,
         verified=compare_digests(replies.nodes),
+        capacities=describe_capacities(spec, replies.nodes, replies.router),
     )
     if supervisor is not None:
         status.supervisor = SupervisorStatus(supervisor.pid, supervisor.version)
         status.change = supervisor.change
+        status.due_restarts = describe_due_restarts(spec, supervisor)
         status.job_runners = supervisor.job_runners
         status.deployments_ignored = supervisor.deployments_ignored
         status.deployments_inactive = list(deployments.read_inactive(spec.path))

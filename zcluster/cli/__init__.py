@@ -10,7 +10,8 @@ Logic that a Python program could also use belongs in the layers below.
     clusters      up, down, stop, start, restart, scale, transfer, ls, wait
     foreground    up --foreground
     signals       handles SIGTERM and SIGHUP like Ctrl-C
-    settings      settings from flags, environment and files, with their origins; config show
+    settings      settings from flags, environment and files, with their origins; warnings of unused ones
+    config        config show, get and set
     data          put, get, keys, del, incr, ttl, renew, cas, checkpoint; backup, restore, recover
     watch         watch
     coordination  lock; `tied` manages the process tree of its command

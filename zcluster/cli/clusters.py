@@ -14,6 +14,7 @@ from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument, quota_option
 from zcluster.cli.foreground import run_in_foreground
 from zcluster.cli.main import verb
+from zcluster.cli.settings import gather, warn_of_misspelt_variables, warn_of_unused
 from zcluster.text import engine_words as words
 from zcluster.text.formatting import plain_table, plural, size_text
 
@@ -91,15 +92,17 @@ SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLE
 def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, **flags: Any) -> None:
     """Start a cluster, unless it is already running, and wait until it is ready.
 
-    On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the settings
-    differ from the cluster's, it shows the difference and exits 6. Settings also come from ZCLUSTER_<SETTING>,
-    ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the flags
+    differ from the cluster's settings, it shows the difference and exits 6. A new cluster also gets settings from
+    ZCLUSTER_<SETTING>, ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    An existing cluster keeps its own, with a warning where they differ; to change one: zcluster config set.
 
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
     """
 
     def start() -> Cluster:
-        return _start(app, _settings(app, flags, config_file), wait_s, foreground)
+        given, unused = _settings(app, flags, config_file)
+        return _start(app, given, unused, wait_s, foreground)
 
     if foreground:
         from zcluster.api import find_directory
@@ -116,7 +119,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         raise
 
 
-def _start(app: App, given: dict[str, Any], wait_s: float, foreground: bool) -> Cluster:
+def _start(app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool) -> Cluster:
     """Start or find it, and tell."""
     began = time.monotonic()
     app.transient(f'   starting cluster "{app.name}" …')
@@ -127,7 +130,7 @@ def _start(app: App, given: dict[str, Any], wait_s: float, foreground: bool) -> 
         _warn_of_lost_policy(app, cluster)
     if not report["already_running"]:
         _tell_of_group(app, cluster)
-    app.emit(report)
+    app.emit({**report, "unused_settings": unused})
     show_ending(app, cluster, report, time.monotonic() - began, foreground)
     return cluster
 
@@ -160,14 +163,18 @@ def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
         app.say(f"warning: {error}. {FALLBACK_BALANCE} places the tasks instead; see: {app.command} status")
 
 
-def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> dict[str, Any]:
-    """Return the settings for `lifecycle.up`: all of them for a new cluster, only explicit ones for an existing one."""
+def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings for `lifecycle.up`, and the names of those that it does not get although they differ.
+
+    A new cluster gets all settings, and an existing one only the explicit ones.
+    """
     from zcluster.api import find_directory
-    from zcluster.cli.settings import gather
 
     found = gather({name: flags[name] for name in SETTING_FLAGS}, config_file=config_file)
+    warn_of_misspelt_variables(app)
     exists = os.path.exists(find_directory(app.name) / "cluster.json")
-    return {key: sourced.value for key, sourced in found.items() if sourced.explicit or not exists}
+    given = {key: sourced.value for key, sourced in found.items() if sourced.explicit or not exists}
+    return given, warn_of_unused(app, found, overridden=given)
 
 
 class StepReporter:
@@ -325,6 +332,7 @@ def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
     """
     selector = ",".join(nodes) or "all"
     cluster = app.running_cluster(f"{selector} to start")
+    warn_of_unused(app)
     if wipe:
         _wipe(app, cluster, nodes)
     names = cluster.start(selector)
@@ -369,7 +377,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
     from zcluster.admin.directory import scale_arguments
     from zcluster.base.problems import text
 
-    _confirm_evictions(app, cluster, nodes, workers)
+    confirm_evictions(app, cluster, nodes, workers)
     nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()
     changes = [] if nodes is None else [f"{nodes_before} → {plural(nodes, 'node')}"]
     changes += [] if workers is None else [f"{workers_before} → {plural(workers, 'worker')} per node"]
@@ -404,7 +412,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
     app.emit({"cluster": cluster.name, **done, "seconds": round(seconds, 3)})
 
 
-def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
+def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
     """Name the actors whose workers are about to be removed, and ask on a terminal. Raises: click.Abort."""
     from zcluster.config import make_settings
     from zcluster.status import overview
@@ -437,6 +445,7 @@ def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: i
 def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     """Restart nodes one at a time, all by default (a rolling restart). The cluster stays available."""
     cluster = app.running_cluster()
+    warn_of_unused(app)
 
     def show(name: str, seconds: float | None) -> None:
         if seconds is None:
@@ -458,9 +467,8 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
 def transfer(app: App, node: str, timeout: float) -> None:
     """Transfer the leadership to NODE (n2, followers, random), and wait until it is the leader.
 
-    No write is lost, and the cluster does not wait for an election timeout. To prefer a node permanently, run `down`
-    and
-    then: zcluster up --preferred-leader NODE
+    No write is lost, and the cluster does not wait for an election timeout. To prefer a node permanently, run:
+    zcluster config set preferred_leader NODE
     """
     cluster = app.running_cluster(f"{node} to become the leader")
     began = time.monotonic()

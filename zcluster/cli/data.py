@@ -527,6 +527,7 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
     """
     from zcluster.admin import redeploy, restore
     from zcluster.cli.clusters import StepReporter, show_ending
+    from zcluster.cli.settings import warn_of_unused
 
     source = _source(file)
     given = {name: value for name, value in flags.items() if value is not None}
@@ -550,6 +551,7 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
         if made:
             app.say(f"interrupted; the new cluster keeps running: {app.command} status, {app.command} down --purge")
         raise
+    warn_of_unused(app, overridden=given)
     commands = redeploy.commands(cluster.directory, app.command)
     app.emit({**report, "restored": _manifest_fields(file, manifest), "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)

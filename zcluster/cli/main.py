@@ -100,7 +100,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "check": Place("proof", "check", "Check that a recorded history is linearizable"),
     },
     "Settings and help": {
-        "config": Place("settings", "config", "Show settings and their origin: config show"),
+        "config": Place("config", "config", "Show and change settings: config show, get, set"),
         "completion": Place("main", "completion", "Print a shell's completion script"),
         "version": Place("main", "version", "Print the version"),
         "help": Place("main", "show_help", "Show this list, or the help of a command: help put"),

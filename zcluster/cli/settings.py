@@ -12,20 +12,20 @@ from __future__ import annotations
 import os
 import re
 import reprlib
+import shlex
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import click
 import msgspec
 
-from zcluster.cli.app import App, pass_app
+from zcluster.cli.app import App
 from zcluster.cli.arguments import parse_size
-from zcluster.cli.main import VerbGroup
-from zcluster.config import Settings, decode_text, make_settings, user_directory
-from zcluster.errors import InvalidInput
+from zcluster.config import Settings, decode_text, load_spec, make_settings, user_directory
+from zcluster.errors import Error, InvalidInput
 from zcluster.system.inputs import read_limited
+from zcluster.system.setting_changes import NEVER
 
 FLAG = "flag"
 DEFAULT = "default"
@@ -64,10 +64,12 @@ def gather(
     for path, required in _files(config_file, environment, directory or Path.cwd()):
         for key, value in read_file(path, required=required).items():
             found[key] = Sourced(value, str(path), explicit=required)
-    for key, kind in _kinds().items():
+    for key in _kinds():
         variable = f"ZCLUSTER_{key.upper()}"
         if environment.get(variable):
-            found[key] = Sourced(_parse(variable, environment[variable], kind), f"environment {variable}")
+            found[key] = Sourced(
+                _parse(key, f"environment {variable}", environment[variable]), f"environment {variable}"
+            )
     for key, value in flags.items():
         if value is not None:
             found[key] = Sourced(value, FLAG, explicit=True)
@@ -151,14 +153,14 @@ def _parse_size(origin: str, text: str) -> int:
         raise InvalidInput(f"{origin}: {error}") from None
 
 
-def _parse(variable: str, text: str, kind: type) -> Any:
-    if _is_size(variable.lower()):
-        return _parse_size(f"environment {variable}", text)
-    if kind is int:
+def _parse(setting: str, origin: str, text: str) -> Any:
+    if _is_size(setting):
+        return _parse_size(origin, text)
+    if _kinds()[setting] is int:
         try:
             return int(text)
         except ValueError:
-            raise InvalidInput(f"environment {variable}: must be a whole number, not {reprlib.repr(text)}") from None
+            raise InvalidInput(f"{origin}: must be a whole number, not {reprlib.repr(text)}") from None
     return text
 
 
@@ -171,38 +173,81 @@ def _with_partner(key: str, value: Any, found: Mapping[str, Sourced]) -> dict[st
     return {key: value} | ({partner: found[partner].value} if partner in found and partner is not None else {})
 
 
-# -- config show ------------------------------------------------------------------------------------------------------
-@click.group("config", cls=VerbGroup)
-def config() -> None:
-    """Show the settings that a new cluster would get: `config show`."""
+def parse_value(setting: str, text: str) -> Any:
+    """Return the value of a setting that was typed on the command line. Raises: InvalidInput."""
+    check_known(setting)
+    return _parse(setting, setting, text)
 
 
-@config.command("show")
-@click.option("--origin", is_flag=True, help="Show where each setting comes from.")
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Read settings from FILE instead of ./zcluster.toml.",
-)
-@pass_app
-def show(app: App, origin: bool, config_file: Path | None) -> None:
-    """Print the settings in the format of zcluster.toml.
+def check_known(setting: str) -> None:
+    """Raise InvalidInput, with the closest name, if there is no such setting."""
+    if setting in _kinds():
+        return
+    from difflib import get_close_matches
 
-    Precedence, highest first: a flag of `up`, ZCLUSTER_<SETTING>, ./zcluster.toml,
-    $XDG_CONFIG_HOME/zcluster/config.toml,
-    the default.
+    for close in get_close_matches(setting.lower(), _kinds(), n=1):
+        raise InvalidInput(f"unknown setting {setting!r}; did you mean {close}?")
+    raise InvalidInput(f"unknown setting {setting!r}; known: {', '.join(_kinds())}")
+
+
+# -- values that an existing cluster does not have --------------------------------------------------------------------
+def warn_of_unused(app: App, found: Mapping[str, Sourced] | None = None, overridden: Collection[str] = ()) -> list[str]:
+    """Warn, also with -q, of each value in a file or a variable that differs from the chosen cluster's.
+
+    Args:
+        found: The result of `gather`, if the command has read the sources already.
+        overridden: The settings that the command has got explicitly.
+
+    Returns:
+        The names of those settings; none if there is no such cluster.
     """
-    settings = with_defaults(gather({}, config_file=config_file))
-    app.emit({"settings": {k: {"value": s.value, "origin": s.origin} for k, s in settings.items()}})
-    assignments = [f"{key} = {_toml(sourced.value)}" for key, sourced in settings.items()]
-    longest = max(map(len, assignments))
-    for assignment, sourced in zip(assignments, settings.values(), strict=True):
-        app.show(f"{assignment:<{longest}}  # {sourced.origin}" if origin else assignment)
+    current = cluster_settings(app)
+    if not current:
+        return []
+    try:
+        found = gather({}) if found is None else found
+    except InvalidInput as error:
+        _warn(app, f"{error}; the cluster keeps its settings")
+        return []
+    unused = [name for name, sourced in found.items() if name not in overridden and sourced.value != current[name]]
+    for name in unused:
+        value, origin, _ = found[name]
+        advice = f"To change the cluster: {app.command} config set {name} {shlex.quote(str(value))}"
+        if name in NEVER:
+            advice = f"That cannot change, because {NEVER[name]}"
+        difference = f"{name} = {as_toml(value)} in {origin} is not used: the cluster has {as_toml(current[name])}"
+        _warn(app, f"{difference}. {advice}")
+    return unused
 
 
-def _toml(value: Any) -> str:
+def warn_of_misspelt_variables(app: App) -> None:
+    """Warn of each ZCLUSTER_ variable that is no setting, but is spelt almost like one."""
+    known = [f"ZCLUSTER_{name.upper()}" for name in _kinds()]
+    for variable in sorted(os.environ):
+        if variable.upper().startswith("ZCLUSTER_") and variable not in known:
+            from difflib import get_close_matches
+
+            for close in get_close_matches(variable[len("ZCLUSTER_") :].lower(), _kinds(), n=1, cutoff=0.8):
+                _warn(app, f"the variable {variable} is not a setting; did you mean ZCLUSTER_{close.upper()}?")
+
+
+def cluster_settings(app: App) -> dict[str, Any]:
+    """Return the settings of the chosen cluster, or none if it does not exist or cannot be read."""
+    from zcluster.api import find_directory
+
+    try:
+        return msgspec.structs.asdict(load_spec(find_directory(app.name)).settings)
+    except (Error, OSError):
+        return {}
+
+
+def _warn(app: App, text: str) -> None:
+    app.clear_transient()
+    app.tell(f"warning: {text}\n")
+
+
+def as_toml(value: Any) -> str:
+    """Return a setting's value as a settings file has it."""
     import json
 
     return json.dumps(value)  # whole numbers and plain text are written alike in both

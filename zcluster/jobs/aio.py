@@ -61,7 +61,9 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
     async def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """See Job.send."""
         kv = self._client.kv
-        return await run_async(kv, calls.send(self._handle, name, value, id, kv.backend.settings.value_bytes_max))
+        return await run_async(
+            kv, calls.send(self._handle, name, value, id, kv.backend.current_settings().value_bytes_max)
+        )
 
 
 class AsyncJobs(BaseJobs[HasKV]):
@@ -80,10 +82,10 @@ class AsyncJobs(BaseJobs[HasKV]):
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
             template = await run_async(
-                kv, enqueueing.named_template(function, chosen, kv.backend.settings.value_bytes_max)
+                kv, enqueueing.named_template(function, chosen, kv.backend.current_settings().value_bytes_max)
             )
         else:
-            template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
+            template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
         if chosen.id or chosen.unique:
@@ -105,7 +107,8 @@ class AsyncJobs(BaseJobs[HasKV]):
         """See Jobs.enqueue_many."""
         kv = self._client.kv
         handles = await run_async(
-            kv, enqueueing.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
+            kv,
+            enqueueing.enqueue_many(function, arguments, self._options, kv.backend.current_settings(), self._directory),
         )
         return [AsyncJob(self._client, handle) for handle in handles]
 
@@ -199,7 +202,9 @@ class AsyncJobs(BaseJobs[HasKV]):
     async def run_schedule(self, schedule: Function | str) -> AsyncJob[Any]:
         """See Jobs.run_schedule."""
         kv = self._client.kv
-        steps = controls.run_schedule(schedule, self._options, kv.backend.settings.value_bytes_max, self._directory)
+        steps = controls.run_schedule(
+            schedule, self._options, kv.backend.current_settings().value_bytes_max, self._directory
+        )
         return AsyncJob(self._client, await run_async(kv, steps))
 
     async def unschedule(self, name: str) -> bool:

@@ -166,7 +166,7 @@ class Job(BaseJob["Client"], Generic[T]):
             Unknown: the value may have been stored. Send it again only if it has an id.
         """
         kv = self._client.kv
-        return run(kv, calls.send(self._handle, name, value, id, kv.backend.settings.value_bytes_max))
+        return run(kv, calls.send(self._handle, name, value, id, kv.backend.current_settings().value_bytes_max))
 
     def __reduce__(self) -> tuple[type[Self], tuple[Client, Handle]]:
         return type(self), (self._client, Handle(self.queue, self.id, self._handle.directory))
@@ -193,9 +193,11 @@ class Jobs(BaseJobs["Client"]):
         """
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
-            template = run(kv, enqueueing.named_template(function, chosen, kv.backend.settings.value_bytes_max))
+            template = run(
+                kv, enqueueing.named_template(function, chosen, kv.backend.current_settings().value_bytes_max)
+            )
         else:
-            template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
+            template = template_of(function, chosen, kv.backend.current_settings().value_bytes_max)
         job = template.make(args, kwargs)
         job_id = job.id
         if chosen.id or chosen.unique:
@@ -221,7 +223,8 @@ class Jobs(BaseJobs["Client"]):
         """
         kv = self._client.kv
         handles = run(
-            kv, enqueueing.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
+            kv,
+            enqueueing.enqueue_many(function, arguments, self._options, kv.backend.current_settings(), self._directory),
         )
         return [Job(self._client, handle) for handle in handles]
 
@@ -348,7 +351,9 @@ class Jobs(BaseJobs["Client"]):
             UnknownJob: there is no such schedule.
         """
         kv = self._client.kv
-        steps = controls.run_schedule(schedule, self._options, kv.backend.settings.value_bytes_max, self._directory)
+        steps = controls.run_schedule(
+            schedule, self._options, kv.backend.current_settings().value_bytes_max, self._directory
+        )
         return Job(self._client, run(kv, steps))
 
     def unschedule(self, name: str) -> bool:

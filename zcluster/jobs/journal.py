@@ -148,7 +148,7 @@ class Journal:
     # -- writing ------------------------------------------------------------------------------------------------------
     @property
     def value_bytes_max(self) -> int:
-        return self.connect().kv.backend.settings.value_bytes_max
+        return self.connect().kv.backend.current_settings().value_bytes_max
 
     def check_size(self, value: bytes, subject: str) -> bytes:
         """Return the value if it fits into a step. Raises: TooLarge."""

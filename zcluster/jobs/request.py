@@ -216,5 +216,6 @@ def check_size(data: bytes, subject: str, value_bytes_max: int, header_bytes: in
     if len(data) + header_bytes > value_bytes_max:
         raise TooLarge(
             f"{subject} {len(data) + header_bytes:,} bytes, and value_bytes_max is {value_bytes_max:,}; "
-            "put the data in a file or a database, and pass its name instead"
+            "put the data in a file or a database, and pass its name instead. A cluster can raise the limit: "
+            "zcluster config set value_bytes_max N"
         )

@@ -23,6 +23,8 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_nodes_expected": Metric(GAUGE, "Desired number of nodes"),
     "zcluster_workers": Metric(GAUGE, "Workers registered with the router"),
     "zcluster_workers_expected": Metric(GAUGE, "Desired number of workers"),
+    "zcluster_capacity_used": Metric(GAUGE, "Use of a capacity that a setting limits", ("capacity", "setting")),
+    "zcluster_capacity_limit": Metric(GAUGE, "Limit of a capacity, if it has one", ("capacity", "setting")),
     # -- each node
     "zcluster_node_up": Metric(GAUGE, "Whether the node responds", ("node",)),
     "zcluster_node_leader": Metric(GAUGE, "Whether the node is the leader", ("node",)),

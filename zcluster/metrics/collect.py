@@ -104,6 +104,10 @@ def _of_cluster(status: Status) -> Iterator[Sample]:
     yield Sample("zcluster_nodes_expected", (), len(status.nodes) - len(status.draining))
     yield Sample("zcluster_workers", (), sum(worker.registered for worker in status.workers))
     yield Sample("zcluster_workers_expected", (), status.workers_expected)
+    for capacity in status.capacities:
+        yield Sample("zcluster_capacity_used", (capacity.name, capacity.setting), capacity.used)
+        if capacity.limit:
+            yield Sample("zcluster_capacity_limit", (capacity.name, capacity.setting), capacity.limit)
 
 
 def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:

@@ -87,10 +87,10 @@ class Storage:
         interrupts.check()
         backend = self._backend
         if len(record) > backend.record_bytes_max:
-            raise TooLarge(
-                f"this call of object {self.name!r} takes {len(record)} bytes, and a record has at most "
-                f"{backend.record_bytes_max} (record_bytes_max); split it into several calls"
-            )
+            try:
+                backend.check_record_size(len(record))
+            except TooLarge as error:
+                raise TooLarge(f"split this call of object {self.name!r} into several calls: {error}") from None
         if self._is_replaced:
             self._check_cluster()
         try:

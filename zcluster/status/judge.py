@@ -6,22 +6,21 @@ removes the cause first. A node whose disk is full starts by itself once there i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
-from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Facts, Fix, Problem, text
+from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.status.app_problems import explain_apps
+from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
 from zcluster.system.deployments import JOBS
 from zcluster.text import engine_words as words
 
-QUOTA_NEAR_PERCENT: Final = 80
-QUOTA_REACHED_PERCENT: Final = 99
-"""Writes are refused before they pass the quota, so a full store is a little below it. The same holds for streams."""
-DATA_PROBLEMS: Final = frozenset({"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full"})
+DATA_PROBLEMS: Final = frozenset(
+    {"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full", "capacity_reached"}
+)
 """The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
 DATA_LOST: Final = "DataLost"
 BUSY_ADVICE: Final = "The machine may be short of processor time, or its disk slow; try again, or allow more time"
@@ -113,6 +112,7 @@ def _explain(status: Status) -> Findings:
         _explain_balance(status),
         explain_deployments(status),
         _explain_outdated(status),
+        explain_due_restarts(status),
     )
     return [problem for problems, _ in parts for problem in problems], [fix for _, fixes in parts for fix in fixes]
 
@@ -285,32 +285,10 @@ def _explain_outdated(status: Status) -> Findings:
 
 # -- the data ---------------------------------------------------------------------------------------------------------
 def _explain_data(status: Status) -> Findings:
-    """Return the problems of the store and the streams, and their fixes."""
-    problems: list[Problem] = []
-    fixes: list[Fix] = []
-    replies = sorted(status.replies.values(), key=lambda reply: -reply.last_applied)
-    store = [(reply.store_bytes, reply.quota_bytes) for reply in replies]
-    if facts := _nearly_full(store, "store_bytes", "quota_bytes"):
-        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
-        problems.append(Problem("quota_reached" if is_full else "quota_near", (), facts))
-        larger = 2 * max(facts["store_bytes"], facts["quota_bytes"])
-        fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
-    streams = [(reply.streams_bytes, reply.streams_bytes_max) for reply in replies]
-    if facts := _nearly_full(streams, "streams_bytes", "streams_bytes_max"):
-        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
-        problems.append(Problem("streams_full" if is_full else "streams_near_full", (), facts))
-        fixes.append(Fix("streams", (), "trim_streams"))
+    """Return the problems of the capacities and the stream segments, and their fixes."""
+    problems, fixes = explain_capacities(status)
     segment_problems, segment_fixes = _explain_segments(status)
     return problems + segment_problems, fixes + segment_fixes
-
-
-def _nearly_full(usages: Sequence[tuple[int | None, int | None]], size_name: str, limit_name: str) -> Facts | None:
-    """Return the facts of the first (size, limit) that has a limit, if the size is near it."""
-    for size, limit in usages:
-        if size is not None and limit:
-            percent = 100 * size // limit
-            return {size_name: size, limit_name: limit, "percent": percent} if percent >= QUOTA_NEAR_PERCENT else None
-    return None
 
 
 def _explain_segments(status: Status) -> Findings:

@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from types import EllipsisType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.client.kv.pipeline import Operations
 from zcluster.client.requests import text
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.streams.operations import NAME_BYTES_MAX, NUMBER_MAX, PAYLOAD_BYTES_MAX
 from zcluster.streams.records import NewRecords, RetentionChange
+
+if TYPE_CHECKING:
+    from zcluster.streams.backend import StreamBackend
 
 SECONDS_MAX: Final = 1e12
 VALUE_HEADER_BYTES: Final = 2
@@ -86,18 +89,19 @@ def checked_retention(
     return change
 
 
-def checked_record(key: object, value: object, bytes_max: int) -> NewRecords:
-    plain_key, plain_value = _checked_pair(key, value, bytes_max)
+def checked_record(key: object, value: object, backend: StreamBackend) -> NewRecords:
+    plain_key, plain_value = _checked_pair(key, value, backend)
     return NewRecords(None if plain_key is None else [plain_key], [plain_value])
 
 
-def checked_records(records: Iterable[Item], bytes_max: int) -> NewRecords:
+def checked_records(records: Iterable[Item], backend: StreamBackend) -> NewRecords:
     """Check a batch, and stop reading it once it is certainly too large for one append.
 
     The usual batches, lists of plain values or plain pairs, take no Python code for each record.
     """
     if isinstance(records, str | bytes | bytearray | Mapping) or not isinstance(records, Iterable):
         raise WrongType(f"append_all takes a list of values or of (key, value) pairs, not {type(records).__name__}")
+    bytes_max = backend.record_bytes_max
     if isinstance(records, list | tuple) and (plain := _plain_batch(records, bytes_max)) is not None:
         return plain
     keys: list[str | None] = []
@@ -108,7 +112,7 @@ def checked_records(records: Iterable[Item], bytes_max: int) -> NewRecords:
             key, value = None, item
         else:
             key, value = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
-            key, value = _checked_pair(key, value, bytes_max)
+            key, value = _checked_pair(key, value, backend)
         size_bytes += VALUE_HEADER_BYTES + len(value) + len(key or "")
         if size_bytes > PAYLOAD_BYTES_MAX and values:
             raise TooLarge(
@@ -139,11 +143,11 @@ def _are_plain(keys: list[Any], values: list[Any], bytes_max: int) -> bool:
     return max(map(len, keys)) + max(map(len, values)) <= bytes_max
 
 
-def _checked_pair(key: object, value: object, bytes_max: int) -> tuple[str | None, bytes]:
+def _checked_pair(key: object, value: object, backend: StreamBackend) -> tuple[str | None, bytes]:
     if not isinstance(value, bytes):
         raise WrongType(f"a record's value must be bytes, not {type(value).__name__}")
     plain_key = None if key is None else text(key, "a record's key")
     size_bytes = len(value) + (len(plain_key.encode()) if plain_key else 0)
-    if size_bytes > bytes_max:
-        raise TooLarge(f"a record has {size_bytes} bytes, and record_bytes_max is {bytes_max}; nothing was appended")
+    if size_bytes > backend.record_bytes_max:
+        backend.check_record_size(size_bytes)
     return plain_key, bytes(value)

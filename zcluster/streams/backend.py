@@ -18,7 +18,7 @@ from typing import ParamSpec
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Step, Steps
-from zcluster.errors import NotSupported
+from zcluster.errors import NotSupported, TooLarge
 from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 
 P = ParamSpec("P")
@@ -39,6 +39,14 @@ class StreamBackend(ABC):
 
     record_bytes_max: int
     refusals = 0
+
+    def check_record_size(self, size_bytes: int) -> None:
+        """Judge a record above `record_bytes_max`, which may have been raised since. Raises: TooLarge."""
+        if size_bytes > self.record_bytes_max:
+            raise TooLarge(self._too_large_text(size_bytes))
+
+    def _too_large_text(self, size_bytes: int) -> str:
+        return f"a record has {size_bytes} bytes, and record_bytes_max is {self.record_bytes_max}; nothing was appended"
 
     def cluster_id(self) -> str:
         """Return a value that changes when another system takes this one's place, and may reuse ids and offsets."""

@@ -40,6 +40,13 @@ class ClusterStreams(StreamBackend):
         self.store = store
         self.record_bytes_max = store.settings.record_bytes_max
 
+    def check_record_size(self, size_bytes: int) -> None:
+        self.record_bytes_max = self.store.current_settings().record_bytes_max
+        super().check_record_size(size_bytes)
+
+    def _too_large_text(self, size_bytes: int) -> str:
+        return super()._too_large_text(size_bytes) + self.store.how_to_raise("record_bytes_max")
+
     def cluster_id(self) -> str:
         return self.store.cluster_id()
 

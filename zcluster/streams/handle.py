@@ -63,12 +63,12 @@ class BaseStream:
 
     def _append(self, value: bytes, key: str | None, expect: int | None, timeout: float) -> Steps[int]:
         backend = self.client.stream_backend
-        record = checked_record(key, value, backend.record_bytes_max)
+        record = checked_record(key, value, backend)
         return (yield from self._send(backend, record, checked_expect(expect), timeout)).start
 
     def _append_all(self, records: Iterable[Item], expect: int | None, timeout: float) -> Steps[range]:
         backend = self.client.stream_backend
-        return self._send(backend, checked_records(records, backend.record_bytes_max), checked_expect(expect), timeout)
+        return self._send(backend, checked_records(records, backend), checked_expect(expect), timeout)
 
     def _send(self, backend: StreamBackend, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
         try:
@@ -79,12 +79,12 @@ class BaseStream:
 
     def _append_in(self, transaction: object, value: bytes, key: str | None, expect: int | None) -> PipelineResult[int]:
         backend = self.backend
-        record = checked_record(key, value, backend.record_bytes_max)
+        record = checked_record(key, value, backend)
         return backend.append_in(checked_transaction(transaction), self.name, record, checked_expect(expect))
 
     def _append_all_in(self, transaction: object, records: Iterable[Item], expect: int | None) -> PipelineResult[range]:
         backend = self.backend
-        checked = checked_records(records, backend.record_bytes_max)
+        checked = checked_records(records, backend)
         return backend.append_all_in(checked_transaction(transaction), self.name, checked, checked_expect(expect))
 
     def _fetch(self, start: int | datetime | None, stream_id: int, wait: float, timeout: float) -> Steps[Page]:

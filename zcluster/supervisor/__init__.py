@@ -16,6 +16,7 @@ that a child inherits no state from the supervisor.
     requests     the supervisor's end of the control socket
     reconcile    brings the nodes and workers to the desired counts, step by step, and reports to the waiting clients
     deploy       replaces a job runner once its successor has imported the new code
+    settings     pure: a changed setting, and the processes that must restart for it
     children     the processes: started, adopted, stopped, collected; what the user wants of them
     interpreters the Python that a job runner uses, and whether its next start will use another
     oom          evidence that a dead child had run out of memory

@@ -5,7 +5,7 @@ idle cluster wakes it twice a minute, to bound the logs and to see that its dire
 
     ping · status · release · pause · resume  answered at once
     kill · stop · start · restart · down      answered when done; other requests are served meanwhile
-    scale · wipe                              likewise, by `reconcile`
+    scale · wipe · configure                  likewise, by `reconcile`
     deploy · undeploy                         likewise, by `deploy`
 
 What requests look like: see `requests`. SIGTERM: stop everything cleanly. SIGKILL: the children go on; the next
@@ -388,6 +388,7 @@ class RequestHandlers:
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),
             "workers_per_node": fleet.spec.settings.workers,
+            "changes_settings": True,
         }
         self.requests.reply(client, body)
 
@@ -516,8 +517,9 @@ class RequestHandlers:
             raise Conflict(f"{', '.join(targets)}: removed from the cluster, and about to exit; {see}")
         return staying
 
-    def restart(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
-        children = self._that_stay(targets)
+    def restart(self, client: bytes, targets: list[str], timeout_s: float = 10, with_workers: bool = True) -> None:
+        """Restart processes. Without `with_workers`, a node's name stands for its replica alone."""
+        children = [child for child in self._that_stay(targets) if with_workers or child.name in targets]
         nodes = [c.name for c in children if c.kind == "replica"]
         self.fleet.want_up(nodes)
         self.fleet.want_paused(nodes, paused=False)
@@ -538,6 +540,10 @@ class RequestHandlers:
         self, client: bytes, nodes: int | None = None, timeout_s: float | None = None, workers: int | None = None
     ) -> None:
         self.reconciler.scale(client, nodes, timeout_s, workers)
+
+    def configure(self, client: bytes, setting: str, value: Any, balance_paths: list[str] | None = None) -> None:
+        self.reconciler.configure(setting, value, balance_paths)
+        self.requests.reply(client)
 
     def wipe(self, client: bytes, node: str, timeout_s: float = 60) -> None:
         self.reconciler.wipe(client, node, timeout_s)
@@ -575,6 +581,7 @@ class RequestHandlers:
         "restart": restart,
         "scale": scale,
         "wipe": wipe,
+        "configure": configure,
         "deploy": deploy,
         "undeploy": undeploy,
         "down": down,

@@ -44,6 +44,7 @@ from zcluster.supervisor import plan as membership
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose
 from zcluster.supervisor.requests import Requests
+from zcluster.supervisor.settings import with_setting
 from zcluster.system import ports, run_files
 from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
@@ -132,6 +133,16 @@ class Reconciler:
             self._note("change_asked", what=what)
         else:
             self.requests.reply(client, self._outcome(changed=False))
+
+    def configure(self, setting: str, value: Any, balance_paths: list[str] | None) -> None:
+        """Write down a new value of a setting. Raises: InvalidInput, Conflict, StorageError."""
+        previous = self.fleet.spec
+        spec = with_setting(previous, setting, value, self.fleet.living())
+        if balance_paths is not None:
+            spec = msgspec.structs.replace(spec, balance_paths=tuple(balance_paths))
+        self._save(spec)
+        if spec.settings != previous.settings:
+            self._note("setting_changed", setting=setting, value=value, previous=getattr(previous.settings, setting))
 
     def wipe(self, client: bytes, node: str, timeout_s: float) -> None:
         """Empty the disk of a node that is down; it gets another id. Raises: InvalidInput, Conflict, NoQuorum."""

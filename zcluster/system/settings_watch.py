@@ -7,6 +7,7 @@ import os
 import msgspec
 
 from zcluster.config import ClusterSpec, load_spec, make_settings
+from zcluster.errors import Error
 
 
 class SettingsWatch:
@@ -32,12 +33,16 @@ class SettingsWatch:
         seen = (info.st_ino, info.st_mtime_ns, info.st_size)
         if seen == self._seen:
             return False
-        self._seen = seen
         try:
-            fresh = load_spec(self.spec.directory)
-        except OSError:
-            self._seen = None
+            changed = self._read()
+        except Error:
+            self._seen = seen
             raise
+        self._seen = seen  # only now: another thread must not skip the file while this one reads it
+        return changed
+
+    def _read(self) -> bool:
+        fresh = load_spec(self.spec.directory)
         if fresh.cluster_id != self.spec.cluster_id or fresh.settings == self.spec.settings:
             return False
         make_settings(**msgspec.structs.asdict(fresh.settings))

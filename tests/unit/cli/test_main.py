@@ -260,6 +260,7 @@ def test_completion_scripts_exist_for_each_shell(run: Run) -> None:
 
 ARGUMENTS = {
     "backup": ["FILE"],
+    "config": ["set", "leases_max", "5"],
     "kill": ["n1"],
     "put": ["k", "v"],
     "scale": ["3"],
@@ -292,8 +293,8 @@ def test_advised_commands_work(run: Run, tmp_path: Path, monkeypatch: pytest.Mon
     program, *arguments = shlex.split(config.command(path))
     assert program == "zcluster"
     done = run(*arguments, verb, *ARGUMENTS.get(verb, []))
-    assert done.exit_code == {"up": 4, "down": 0, "logs": 0, "recover": 0, "undeploy": 0}.get(verb, 3)
-    if verb not in ("logs", "undeploy"):
+    assert done.exit_code == {"up": 4, "down": 0, "logs": 0, "recover": 0, "undeploy": 0, "config": 0}.get(verb, 3)
+    if verb not in ("logs", "undeploy", "config"):
         assert str(path) in done.output
     if done.exit_code == 3:
         assert f"{config.command(path)} up" in done.output

@@ -50,7 +50,7 @@ class AsyncKV:
 
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend
-        self._builder = OperationBuilder(backend.settings, backend.place)
+        self._builder = OperationBuilder(backend.settings, backend.place, backend)
         self.has_locks = False
 
     async def put(

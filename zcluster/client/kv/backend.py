@@ -43,6 +43,14 @@ class BaseBackend(ABC):
     place: str = ""
     queued_waiters_max: int | None = None
 
+    def current_settings(self) -> Settings:
+        """Return `settings`, after a look whether the system's limits have been raised."""
+        return self.settings
+
+    def how_to_raise(self, setting: str) -> str:
+        """Return the last sentence of an error about this limit, or nothing if the limit is fixed."""
+        return ""
+
     def cluster_id(self) -> str:
         """Return a value that changes when the client has switched to a new cluster in the old one's place."""
         return ""

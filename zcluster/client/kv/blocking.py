@@ -77,7 +77,7 @@ class KV:
 
     def _attach(self, backend: Backend) -> None:
         self.backend = backend
-        self._builder = OperationBuilder(backend.settings, backend.place)
+        self._builder = OperationBuilder(backend.settings, backend.place, backend)
         self.has_locks = False
 
     def put(

@@ -22,8 +22,9 @@ from zcluster.client.kv.standing import LeaseKeeper, OpenWatches, SessionFeed, k
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
 from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
-from zcluster.config import ClusterSpec
-from zcluster.errors import Closed, Compacted, NotSupported
+from zcluster.config import ClusterSpec, Settings, command
+from zcluster.errors import Closed, Compacted, Error, NotSupported
+from zcluster.system.settings_watch import SettingsWatch
 from zcluster.transport import liveness
 
 VERSION_WAIT_NS: Final = 1_000 * MS
@@ -72,11 +73,21 @@ class BaseClusterBackend(BaseBackend):
     def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
         self.spec = spec
         self.settings = spec.settings
+        self._settings_watch = SettingsWatch(spec)
         self.place = spec.socket_directory
         self._frames_in_flight = frames_in_flight
         self._outdated = outdated
         self._closed = False
         self._probe_succeeded: bool | None = None  # None until VERSION_PROBE was sent
+
+    def current_settings(self) -> Settings:
+        with suppress(Error, OSError):  # the known settings stay; the cluster checks its own limits too
+            self._settings_watch.refresh()
+        self.settings = self._settings_watch.spec.settings
+        return self.settings
+
+    def how_to_raise(self, setting: str) -> str:
+        return f". To raise the limit: {command(self.spec.path)} config set {setting} N"
 
     def _needs_probe(self, ops: Ops) -> bool:
         """Return whether to wait for the cluster's version before sending a pipeline, which cannot be retried."""

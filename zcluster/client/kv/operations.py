@@ -8,7 +8,7 @@ flag and result decoder come from its row in the table of operations (`machines.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from zcluster.base import wire
 from zcluster.base.operations import TABLE, Operation
@@ -18,6 +18,9 @@ from zcluster.client.requests import OP_BYTES, Op, text
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.machines.kv.operations import Versioned
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.backend import BaseBackend
 
 __all__ = [
     "OperationBuilder",
@@ -33,14 +36,32 @@ __all__ = [
 
 
 class OperationBuilder:
-    """Checks arguments against a cluster's limits, and builds operations from them. `place` is the backend's."""
+    """Checks arguments against a cluster's limits, and builds operations from them. `place` is the backend's.
 
-    def __init__(self, settings: Settings, place: str = "") -> None:
+    Before it refuses something as too large, it asks `backend` whether the limit has been raised.
+    """
+
+    def __init__(self, settings: Settings, place: str = "", backend: BaseBackend | None = None) -> None:
         self.place = place
+        self._backend = backend
+        self._use(settings)
+
+    def _use(self, settings: Settings) -> None:
         self._key_bytes_max = settings.key_bytes_max
         self._short_key = settings.key_bytes_max // 4  # a character has at most four bytes
         self._value_bytes_max = settings.value_bytes_max
         self.transaction_ops_max = settings.transaction_ops_max
+
+    def refresh_limits(self) -> None:
+        """Take over the backend's current limits."""
+        if self._backend is not None:
+            self._use(self._backend.current_settings())
+
+    def too_large(self, text: str, setting: str) -> TooLarge:
+        """Return the error about a limit, with the command that raises it."""
+        if self._backend is None:
+            return TooLarge(text)
+        return TooLarge(text + self._backend.how_to_raise(setting))
 
     def key(self, key: Any) -> str:
         """Return `key` as a plain str. Raises: WrongType, InvalidInput, TooLarge."""
@@ -49,7 +70,10 @@ class OperationBuilder:
         plain = text(key, "a key")
         size_bytes = len(plain.encode())
         if size_bytes > self._key_bytes_max:
-            raise TooLarge(f"the key has {size_bytes} bytes; key_bytes_max is {self._key_bytes_max}")
+            self.refresh_limits()
+        if size_bytes > self._key_bytes_max:
+            refusal = f"the key has {size_bytes} bytes; key_bytes_max is {self._key_bytes_max}"
+            raise self.too_large(refusal, "key_bytes_max")
         return plain
 
     def value(self, value: Any, what: str = "a value") -> bytes:
@@ -59,7 +83,10 @@ class OperationBuilder:
                 raise WrongType(f"{what} must be bytes, not {type(value).__name__}")
             value = bytes(value)
         if len(value) > self._value_bytes_max:
-            raise TooLarge(f"{what} has {len(value)} bytes; value_bytes_max is {self._value_bytes_max}")
+            self.refresh_limits()
+        if len(value) > self._value_bytes_max:
+            refusal = f"{what} has {len(value)} bytes; value_bytes_max is {self._value_bytes_max}"
+            raise self.too_large(refusal, "value_bytes_max")
         plain: bytes = value
         return plain
 

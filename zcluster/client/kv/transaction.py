@@ -78,9 +78,13 @@ class _Transaction(Operations):
     def _check_room(self, size_bytes: int) -> None:
         self._check_open()
         size_bytes += self._comparisons_bytes + self._size_bytes + self.otherwise._size_bytes
+        count = len(self._comparisons) + len(self._ops) + len(self.otherwise._ops)
+        if count >= self._builder.transaction_ops_max:
+            self._builder.refresh_limits()
         most = self._builder.transaction_ops_max
-        if len(self._comparisons) + len(self._ops) + len(self.otherwise._ops) >= most:
-            raise TooLarge(f"a transaction has at most {most} comparisons and operations: transaction_ops_max")
+        if count >= most:
+            refusal = f"a transaction has at most {most} comparisons and operations: transaction_ops_max"
+            raise self._builder.too_large(refusal, "transaction_ops_max")
         if size_bytes > PIPELINE_BYTES_MAX:
             raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
 

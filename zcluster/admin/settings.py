@@ -1,0 +1,158 @@
+"""Change one setting of an existing cluster. `system.setting_changes` says how each one changes.
+
+    check -> the supervisor writes cluster.json -> the nodes read it, and the leader logs new limits
+                                               \\-> processes that read it only at their start are restarted
+
+The write is the only step that decides. After an interruption the nodes still follow the file, `status` names the
+restarts that are due, and the same command does them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from zcluster import config
+from zcluster.admin import directory
+from zcluster.admin.cluster import Cluster
+from zcluster.admin.operations import look, wait_workers
+from zcluster.base.problems import text
+from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
+from zcluster.machines.kv.limits import LIMITS_SINCE
+from zcluster.status.records import Status
+from zcluster.system import guests
+from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
+
+CHANGES_SETTINGS: Final = "changes_settings"
+"""The field by which a supervisor's status shows that it knows the request `configure`."""
+STOP_S: Final = 10.0
+WAIT_S: Final = 30.0
+LOOK_S: Final = 0.02
+
+Progress = Callable[[str, float | None], None]
+"""Called twice for each restarted process: with (name, None) before, and with (name, seconds taken) after."""
+
+
+class Change(NamedTuple):
+    """The outcome of `change_setting`.
+
+    Attributes:
+        previous: The value before.
+        applied: "at_once", "restart", "scale", or "next_start" for a stopped cluster.
+        restarted: The names of the restarted processes.
+    """
+
+    previous: Any
+    applied: str
+    restarted: tuple[str, ...] = ()
+
+
+def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progress) -> Change:
+    """Change a setting of a running or stopped cluster, and wait until it is in force.
+
+    Raises:
+        InvalidInput: There is no such setting, or the value is invalid.
+        Conflict: The setting cannot change, or not now; the message has the reason.
+        NotSupported: Some nodes run a release that cannot change settings.
+        NoQuorum, Degraded: The cluster is in no state for the change; the message says whether it was stored.
+        Timeout: The value is stored, but not in force everywhere yet.
+    """
+    guests.require_owner(cluster.directory, "change its settings")
+    given = {setting: value}
+    spec = cluster.spec
+    with_changes(spec, given)
+    previous = getattr(spec.settings, setting)
+    if setting in NEVER and value != previous:
+        directory.refuse_differences(spec, {setting: (previous, value)}, running=cluster.running)
+    directory.check_balance(given, spec)
+    if not cluster.running and cluster.control.change_stopped(given):
+        return Change(previous, "next_start")
+    if setting in BY_SCALING:
+        counts: dict[str, Any] = {"nodes": None, **given}
+        cluster.scale(**counts)
+        return Change(previous, "scale")
+    if setting in NEVER or setting in WHILE_STOPPED:
+        if value != previous:
+            directory.refuse_differences(spec, {setting: (previous, value)}, running=True)
+        return Change(previous, "at_once")
+
+    _check_ready(cluster, setting)
+    cluster.control.take_over_from_older_release(CHANGES_SETTINGS)
+    balance_paths = directory.balance_paths(spec, value) if setting == "balance" else None
+    cluster.control.call("configure", setting=setting, value=value, balance_paths=balance_paths)
+    if setting in BY_RESTART:
+        return Change(previous, "restart", _restart_due(cluster, setting, progress))
+    _wait_in_force(cluster, setting, value)
+    return Change(previous, "at_once")
+
+
+def _check_ready(cluster: Cluster, setting: str) -> None:
+    """Refuse a change that the cluster could not complete. Raises: NotSupported, NoQuorum, Degraded."""
+    command = config.command(cluster.directory)
+    status = look(cluster, measured=False)
+    older = [name for name, reply in status.replies.items() if reply.cluster_version_known < LIMITS_SINCE]
+    if older:
+        raise NotSupported(
+            f"nothing was changed, because an older zcluster still runs {' '.join(older)}; upgrade it without "
+            f"downtime, then try again: {command} restart"
+        )
+    if not status.quorum:
+        problems = text(status.summary, command)
+        raise NoQuorum(f"nothing was changed, because there is no quorum: {problems}").because(status.summary)
+    if "replica" in BY_RESTART.get(setting, ()):
+        _check_all_answer(cluster, status, "nothing was changed")
+    elif all(reply.cluster_version < LIMITS_SINCE for reply in status.replies.values()):
+        _check_all_answer(cluster, status, "nothing was changed")  # the upgrade waits for every node
+
+
+def _check_all_answer(cluster: Cluster, status: Status, outcome: str) -> None:
+    """Raise Degraded if a node does not answer, since the restart of another one might then end the quorum."""
+    absent = [node.name for node in status.nodes if not node.responsive or node.repair]
+    if absent:
+        problems = text(status.summary, config.command(cluster.directory))
+        raise Degraded(f"{outcome}, because this change needs every node: {problems}").because(status.summary)
+
+
+def _wait_in_force(cluster: Cluster, setting: str, value: Any) -> None:
+    """Wait until the leader reports the new limit. Asking for a node's status makes it read the description.
+
+    A setting that nodes do not report is in force once the leader has answered, and so is a quota that it derives.
+    """
+    give_up = time.monotonic() + WAIT_S
+    while time.monotonic() < give_up:
+        status = look(cluster, measured=False)
+        if getattr(cluster.spec.settings, setting) != value:
+            raise Conflict(f"another command has changed {setting} to {getattr(cluster.spec.settings, setting)!r}")
+        leader = status.replies.get(status.leader or "")
+        is_derived = setting == "quota_bytes" and value == 0
+        if leader is not None and (is_derived or leader.limits.get(setting, value) == value):
+            return
+        time.sleep(LOOK_S)
+    raise Timeout(
+        f"{setting} is stored, and will be in force once a {cluster.spec.leader_word} can write it to the log; see: "
+        f"{config.command(cluster.directory)} status"
+    )
+
+
+def _restart_due(cluster: Cluster, setting: str, progress: Progress) -> tuple[str, ...]:
+    """Restart the processes that have an earlier value of a setting, the leader last. Return their names."""
+    status = look(cluster, measured=False)
+    names = [due.process for due in status.due_restarts if due.setting == setting]
+    names.sort(key=lambda name: name == status.leader)
+    for name in names:
+        began = time.monotonic()
+        progress(name, None)
+        is_replica = name in cluster.nodes
+        if is_replica:
+            _check_all_answer(
+                cluster, look(cluster, measured=False), f"{setting} is stored, but {name} is not restarted"
+            )
+        cluster.control.call("restart", targets=[name], timeout_s=STOP_S, with_workers=False, timeout=STOP_S + 10)
+        if is_replica:
+            cluster.wait_restarted(name)
+            cluster.wait_leader(WAIT_S)
+        else:
+            wait_workers(cluster, time.monotonic() + WAIT_S, None)
+        progress(name, time.monotonic() - began)
+    return tuple(names)

@@ -1,0 +1,40 @@
+"""A change of a setting in a running cluster's description. Pure.
+
+The supervisor alone writes `cluster.json` while the cluster runs, and it alone starts processes. So one atomic write
+records both the new value and the processes that still have the old one. `admin.settings` restarts those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from zcluster.config import ClusterSpec, DueRestart
+from zcluster.errors import Conflict
+from zcluster.supervisor.children import Child
+from zcluster.system.setting_changes import AT_ONCE, BY_RESTART, with_changes
+
+
+def with_setting(spec: ClusterSpec, setting: str, value: Any, children: Iterable[Child]) -> ClusterSpec:
+    """Return the description with the new value, and with the restarts that are due.
+
+    Raises:
+        InvalidInput: The value is invalid.
+        Conflict: A running cluster cannot make this change.
+    """
+    if setting not in AT_ONCE and setting not in BY_RESTART:
+        raise Conflict(f"the supervisor cannot change the setting {setting!r} of a running cluster")
+    changed = with_changes(spec, {setting: value})
+    if changed.settings == spec.settings:
+        return spec
+    due = []
+    for child in children:
+        if child.process is None:
+            continue
+        pid = child.process.pid
+        due += [earlier for earlier in spec.due_restarts if (earlier.process, earlier.pid) == (child.name, pid)]
+        if child.kind in BY_RESTART.get(setting, ()):
+            due.append(DueRestart(child.name, pid, setting))
+    return msgspec.structs.replace(changed, due_restarts=tuple(dict.fromkeys(due)))
