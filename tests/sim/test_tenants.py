@@ -129,9 +129,13 @@ def told_twice(patch: Patch) -> None:
 
 
 def missed(patch: Patch) -> None:
-    """What is asked for after a revision begins one later."""
-    position = Feed.position
-    patch.setattr(Feed, "position", lambda self, revision: position(self, revision + 1))
+    """An answer with several changes begins one change too late."""
+    answer = Feed.answer
+
+    def skips_one(self: Feed, start: int, last: int) -> Any:
+        return answer(self, min(start + 1, len(self.records) - 1), last)
+
+    patch.setattr(Feed, "answer", skips_one)
 
 
 def silent_gap(patch: Patch) -> None:
@@ -188,7 +192,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     not_renewed: 1,
     believes_too_long: 15,
     told_twice: 1,
-    missed: 4,
+    missed: 1,
     silent_gap: 1,
     impatient: 1,
     listing_of_many_moments: 1,
