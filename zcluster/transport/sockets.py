@@ -66,7 +66,11 @@ class Security:
             if zmq.curve_public(secret) != public:
                 raise ValueError
         except (OSError, ValueError, zmq.ZMQError):
-            advice = f"restore it, or delete the cluster with `{command(spec.path)} down --purge`"
+            zcluster = command(spec.path)
+            advice = (
+                f"restore it, or move the data to a cluster with new keys: {zcluster} recover --force-new "
+                f"{spec.nodes[0].name}. To delete all data instead: {zcluster} down --purge"
+            )
             raise Corrupt(path, 0, f"not the cluster's pair of keys; {advice}") from None
         return cls(public, secret)
 
