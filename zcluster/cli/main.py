@@ -48,6 +48,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "deploy": Place("deploy", "deploy", "Keep a module's jobs, services and consumers running"),
         "undeploy": Place("deploy", "undeploy", "Stop deployed modules"),
         "apps": Place("apps", "apps", "Show the deployed modules"),
+        "call": Place("services", "call", "Call a method of a service"),
         "jobs": Place("jobs", "jobs", "Show durable jobs; jobs enqueue, list, show, retry, …"),
         "streams": Place("streams", "streams", "Show streams and lag; streams append, read, trim, seek, …"),
         "actors": Place("actors", "actors", "List actors; actors end"),

@@ -24,6 +24,7 @@ import click
 from zcluster.cli.app import TASK_RAISED, App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import LITERAL, VerbGroup, verb
+from zcluster.cli.outcomes import exit_code_of, report_raised, show_result
 from zcluster.cli.programs import Program
 from zcluster.status.plain import plain
 from zcluster.tasks.queries import LISTED_MAX
@@ -123,71 +124,18 @@ def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ..
             future.cancel(running=True)
             raise
         except CancelledError:  # by `zcluster tasks cancel`
-            _report_raised(app, function, CancelledError(f"{function} was cancelled"))
+            report_raised(app, function, CancelledError(f"{function} was cancelled"))
             ctx.exit(TASK_RAISED)
         except BaseException as error:
             if future.done() and future.exception() is error:
-                _report_raised(app, function, error)
-                ctx.exit(_exit_code(error))
+                report_raised(app, function, error)
+                ctx.exit(exit_code_of(error))
             if isinstance(error, TimeoutError):
                 from zcluster.errors import Timeout
 
                 raise Timeout(f"{function} did not finish within {timeout:g} s; it may still be running") from None
             raise
-    _show_result(app, function, result)
-
-
-def _show_result(app: App, function: str, result: Any) -> None:
-    from zcluster.errors import TooLarge
-
-    digits_max = sys.get_int_max_str_digits()
-    sys.set_int_max_str_digits(0)  # the user asked for this number, however long it is
-    try:
-        if app.json:
-            app.emit({"function": function, "result": _as_json(result)})
-        else:
-            app.show_value(f"{result!s}\n".encode(errors="backslashreplace"))
-    except RecursionError:
-        raise TooLarge(f"{function} finished, but its result is nested too deeply to be printed") from None
-    finally:
-        sys.set_int_max_str_digits(digits_max)
-
-
-def _exit_code(error: BaseException) -> int:
-    """Return 10 for an exception of the task, and a zcluster error's own code otherwise (WorkerDied: also 10)."""
-    from zcluster.errors import Error
-
-    ours = isinstance(error, Error) and not _is_remote(error)
-    return error.exit_code if isinstance(error, Error) and ours else TASK_RAISED
-
-
-def _is_remote(error: BaseException) -> bool:
-    return type(error.__cause__).__name__ == "RemoteTraceback"
-
-
-def _report_raised(app: App, function: str, error: BaseException) -> None:
-    kind = type(error).__name__
-    remote = str(error.__cause__).strip() if _is_remote(error) else ""
-    fields: dict[str, Any] = {"type": kind, "message": str(error)}
-    if remote:
-        fields["traceback"] = remote
-    app.emit({"function": function, "error": fields})
-    if app.json:
-        return
-    if remote and app.verbose:
-        app.tell(f"{remote}\n")
-    hint = " (use -v to see the remote traceback)" if remote and not app.verbose else ""
-    text = str(error)
-    app.error(f"{function} raised {kind}: {text}{hint}" if remote else text or kind)
-
-
-def _as_json(result: Any) -> Any:
-    """The result itself where JSON has it, else its repr."""
-    try:
-        json.dumps(result, allow_nan=False)
-    except (TypeError, ValueError, RecursionError):
-        return repr(result)
-    return result
+    show_result(app, function, result)
 
 
 def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster) -> None:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.errors import WrongType
 from zcluster.jobs.values import PLAIN, UNTYPED, Converter, decode_plain, signature_of
 
 ANNOTATED_ATTRIBUTE: Final = "__zcluster_annotated__"
@@ -24,7 +25,7 @@ _MISMATCH: Final = object()
 
 
 class ShellArgument(NamedTuple):
-    """An argument whose text is valid JSON, but not a JSON string."""
+    """An argument whose text is valid JSON, but not a JSON string. `zcluster call` wraps all its arguments."""
 
     value: Any
     text: str
@@ -44,6 +45,39 @@ def choose(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[st
         [_choose_one(signature.converter(position), argument) for position, argument in enumerate(args)],
         {name: _choose_one(signature.converter(name), argument) for name, argument in kwargs.items()},
     )
+
+
+def convert(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], is_batched: bool) -> Call:
+    """Do `choose` for a method of a service, and give each value its annotated type if it fits that.
+
+    Args:
+        is_batched: the annotations are those of lists of such arguments.
+    Raises:
+        Exception: any error from the checks of an annotated class.
+    """
+    signature = signature_of(function)
+
+    def convert_one(parameter: int | str, argument: ShellArgument) -> Any:
+        converter = signature.converter(parameter)
+        if is_batched:
+            converter = _item_converter(converter)
+        value = _choose_one(converter, argument)
+        try:
+            return converter.decode(msgspec.msgpack.encode(value))
+        except (msgspec.ValidationError, OverflowError, WrongType):  # the annotations of services are not enforced
+            return value
+
+    return Call(
+        [convert_one(position, argument) for position, argument in enumerate(args)],
+        {name: convert_one(name, argument) for name, argument in kwargs.items()},
+    )
+
+
+def _item_converter(of_list: Converter) -> Converter:
+    """Return a converter that decodes one item of a list."""
+    converter = Converter()
+    converter.decode = lambda data: of_list.decode(msgspec.msgpack.encode([msgspec.Raw(data)]))[0]
+    return converter
 
 
 def _choose_one(converter: Converter, argument: object) -> Any:

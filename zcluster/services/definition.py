@@ -105,7 +105,11 @@ def service(
         ongoing_max = _checked_max_ongoing(cls, max_ongoing)
         windows = {method: _window(getattr(cls, method), ongoing_max) for method in public_methods(cls)}
         interface = Interface(
-            windows, checked_integer("retries", retries, 0), balance, checked_integer("max_calls", max_calls, 1)
+            windows,
+            checked_integer("retries", retries, 0),
+            balance,
+            checked_integer("max_calls", max_calls, 1),
+            takes_shell_arguments=True,
         )
         per_replica = _usual_load(cls, ongoing_max) if calls_per_replica is None else calls_per_replica
         scaling = Scaling(

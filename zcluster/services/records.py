@@ -35,12 +35,14 @@ class Interface(msgspec.Struct, frozen=True):
 
     Attributes:
         windows: for each method, the most unanswered calls that one process sends to one replica; 0 means any number.
+        takes_shell_arguments: false for older replicas, whose methods would get the wrappers of `zcluster call`.
     """
 
     windows: dict[str, int]
     retries: int
     balance: str
     max_calls: int
+    takes_shell_arguments: bool = False
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):

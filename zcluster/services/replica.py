@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -36,6 +36,7 @@ from zcluster.config import load_spec
 from zcluster.databases.connections import connection_care
 from zcluster.errors import Conflict
 from zcluster.jobs import event_loop
+from zcluster.jobs.shell_arguments import ShellArgument, convert
 from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
@@ -254,6 +255,16 @@ class ReplicaServer(Server):
         self._batched = batched_methods(self._instance, self._methods)
         with self.channel.lock:
             self._show_if_free()
+
+    def _load_arguments(self, call: IncomingCall) -> tuple[Any, dict[str, Any]]:
+        """Also convert the arguments of `zcluster call`, each of which is a ShellArgument."""
+        args, kwargs = super()._load_arguments(call)
+        first = args[0] if args else next(iter(kwargs.values()), None)
+        if type(first) is not ShellArgument:
+            return args, kwargs
+        name = call.request.method
+        chosen = convert(getattr(self._instance, name), args, kwargs, name in self._batched)
+        return chosen.args, dict(chosen.kwargs)
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
         while True:

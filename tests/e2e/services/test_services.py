@@ -24,7 +24,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S, SEED, deep
-from tests.e2e.cli.commands import COMMAND, z
+from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import until
 from zcluster.actors.hosting.records import CLEANUP_NS
@@ -135,6 +135,14 @@ def test_batches_fill_and_a_bad_item_fails_alone(client: Client, name: str) -> N
     assert parser.double(4).result(WAIT_S) == 8
     until(lambda: info(client, name).errors == 4)
     assert info(client, name).calls >= 9
+
+
+def test_the_call_command_respects_annotations_and_prints_results_and_items(client: Client) -> None:
+    version = Path("version").read_text()
+    assert z("call", "Model", "record", "1.50").stdout == "1.50\n"
+    assert z_json("call", "Model", "record_all", "--keyword", "tokens=12345")["result"] == "12345"
+    assert z("call", "Model", "count", "2").stdout == f'["{version}", 0]\n["{version}", 1]\n'
+    assert "Model.count raised TypeError" in z("call", "Model", "count", "many", code=10).stderr
 
 
 def test_a_large_array_that_is_tried_again_is_as_its_caller_sent_it(client: Client) -> None:
@@ -282,6 +290,7 @@ def test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing(client: Cli
     model, old = model_with_two_replicas(client), Path("version").read_text()
     errors = deploy("broken", code=2)
     assert 'raise LookupError("the weights are missing")' in errors
+    assert "actor" not in errors.partition("Traceback")[0]
     assert model.identify().result(WAIT_S)[0] == old
 
     items = model.count(5_000)
@@ -334,7 +343,7 @@ def test_under_random_kills_and_deploys_no_call_is_lost_or_run_twice(client: Cli
         finally:
             is_over.set()
     outcomes = callers[0].result() | callers[1].result()
-    begun = [line.split() for line in lines("begun")]
+    begun = [line.split() for line in lines("begun") if line.startswith("record")]
     failed = {token for token, outcome in outcomes.items() if outcome != token}
     assert all(isinstance(outcomes[token], zcluster.ActorDied) for token in failed)
     assert len(failed) <= 3 * len(killed)  # a replica runs one call or one batch

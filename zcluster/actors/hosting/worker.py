@@ -165,13 +165,20 @@ class Actors:
         """End a runner whose task has ended, which only an exception brings about."""
         text = "an exception"
         for _, failure in runner.failed:
-            self._relay.report_failure(None, failure, f"of the actor {incarnation.report.id}")
+            self._relay.report_failure(None, failure, f"of {self._label(incarnation)}")
             text = failure.exception
         if runner.constructed:
             self._end(incarnation, hosting.DIED, f"it stopped taking calls after {text}", busy=False)
         else:
             exception = result.payload if len(result.payload) <= EXCEPTION_BYTES_MAX else b""
             self._end(incarnation, hosting.RAISED, f"its constructor raised {text}", exception, busy=False)
+
+    def _label(self, incarnation: _Incarnation) -> str:
+        with suppress(OSError):
+            record = self._files.read(incarnation.report.id)
+            if record is not None and record.service:
+                return record.label
+        return f"the actor {incarnation.report.id}"
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
         self._release(incarnation)
