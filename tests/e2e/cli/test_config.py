@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.e2e.cli.commands import in_process, z, z_json
+from tests.e2e.cli.commands import in_process, z
 from tests.polling import until
 from zcluster.admin import settings as admin_settings
 from zcluster.admin.cluster import Cluster
@@ -131,8 +131,11 @@ def test_replicas_agree_about_limits_through_kills_replays_and_interruptions(sta
     with cluster.connect() as client, client.lease(ttl=600):
         with pytest.raises(zcluster.LimitReached, match=r"zcluster config set leases_max N$"):
             client.lease(ttl=600)
-        status = z_json("status", code=4)
-        assert status["fix"] == ["zcluster config set leases_max 2"]
+        status = z("status", code=4).stdout
+        assert "Limit: leases: 1 of 1 (leases_max)" in status and "Fix: zcluster config set leases_max 2" in status
+        assert 'zcluster_capacity_used{capacity="leases"' in in_process("metrics").stdout.replace(
+            'cluster="default",', ""
+        )
         cluster.kill("n3")
         assert "nothing was changed" in config_set("durability", "none", code=4).stdout
 
@@ -148,7 +151,7 @@ def test_replicas_agree_about_limits_through_kills_replays_and_interruptions(sta
         config_set("durability", "none")
     assert load_spec(cluster.directory).settings.durability == "none"
     cluster.restart("n1")
-    assert "n2 n3: not restarted since durability was changed" in cluster.status()["problems"]
+    assert "n2 n3: not restarted since durability was changed" in z("status").stdout
     assert sorted(changed("durability", "none")["restarted"]) == ["n2", "n3"]
     assert {node["durability"] for node in cluster.status()["nodes"]} == {"none"}
     assert cluster.status()["due_restarts"] == []
