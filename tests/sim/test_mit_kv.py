@@ -124,11 +124,11 @@ def succeeded(call: Call) -> bool:
 
 
 def put(client: SimulatedClient, key: str, value: bytes) -> Call:
-    return client.ask(Ask(((wire.OP_PUT, key, value),)), caller=-1, patient=True)
+    return client.ask(Ask(((wire.OP_PUT, key, value),)), once=True, patient=True)
 
 
 def get(client: SimulatedClient, key: str) -> Call:
-    return client.ask(Ask(((wire.OP_GET, key),), only_reads=True), caller=-1, patient=True)
+    return client.ask(Ask(((wire.OP_GET, key),), only_reads=True), once=True, patient=True)
 
 
 # -- one table for most -----------------------------------------------------------------------------------------------
@@ -225,7 +225,7 @@ def test_speed(snapshots: bool) -> None:
     world.wait(put(client, "k", b"first;"))
     began = world.world.now
     for number in range(200):
-        world.wait(client.ask(Ask(((wire.OP_APPEND, "k", b"%d;" % number),)), caller=-1, patient=True))
+        world.wait(client.ask(Ask(((wire.OP_APPEND, "k", b"%d;" % number),)), once=True, patient=True))
     mean_ms = (world.world.now - began) / MS / 200
     assert mean_ms < 33 / 2, f"{mean_ms:.1f} ms an operation"
     world.finish()

@@ -31,7 +31,7 @@ from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import KvStore
-from zcluster.sim.faults import GROUPS
+from zcluster.sim.faults import ALWAYS, FILE_DAMAGE, GROUPS, INJECTORS, KINDS
 from zcluster.sim.prove import run_many, seeds_from, shrink
 from zcluster.sim.run import Case, Run, run_case
 
@@ -258,3 +258,8 @@ def test_stale_read_in_history_is_found() -> None:
 
     assert run_case(Case(seed=4, nodes=3, groups=(), span=1_000_000_000, check_history=spoil)).property
     assert seen
+
+
+def test_each_kind_of_fault_has_an_injector() -> None:
+    drawn = {*ALWAYS, *FILE_DAMAGE}.union(*KINDS.values())
+    assert set(INJECTORS) == drawn

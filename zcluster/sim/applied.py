@@ -2,7 +2,7 @@
 
 The first replica that applies an entry reports its content and its answers. Every other replica must report the same,
 in the same order, and have the same state at the same index (`AppliedLog`, `WatchedMachine`). Terms, ballots, votes and
-disks are checked in `checkers`.
+disks are checked in `checkers.replicas`.
 
 A model executes the committed log a second time (`FrameModel`, `KeyValueModel`). It shares no code with `machines`: it
 executes every frame once, in log order, and compares each answer. It takes only one fact from the replicas: whether a
@@ -82,7 +82,11 @@ class Applied(NamedTuple):
     version: int
 
     def execute(self, model: FrameModel, index: Index) -> None:
-        """Raises: Violation."""
+        """Apply this entry to the model at `index`.
+
+        Raises:
+            Violation: The model's results differ from the replica's.
+        """
         model.understand(self.version, index)
         model.log_time_ms = self.log_time_ms
         model.apply(index, self.frames, self.results)
@@ -136,7 +140,11 @@ class AppliedLog:
         version: int = wire.VERSION,
     ) -> None:
         """One replica has applied an entry, and is in `state` now. `previous`: the index of the frames it applied
-        before; None if it does not know (a checkpoint). `version`: of the cluster. Raises: Violation."""
+        before; None if it does not know (a checkpoint). `version`: of the cluster.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         if time_ms < self._log_time_ms.get(replica, 0):
             raise Violation("log time", f"{replica} at {index}: {time_ms} after {self._log_time_ms[replica]}")
         self._log_time_ms[replica] = time_ms
@@ -296,7 +304,11 @@ class FrameModel(ABC):
         self.version = max(self.version, version)
 
     def apply(self, index: Index, frames: list[bytes], results: list[bytes]) -> None:
-        """Execute a committed entry, and compare the answers of its first replica. Raises: Violation."""
+        """Execute a committed entry, and compare the answers of its first replica.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         for data, result in zip(frames, results, strict=True):
             frame = wire.decode_frame(data)
             if result[0] in _MAP:
@@ -326,7 +338,11 @@ class FrameModel(ABC):
 
     @abstractmethod
     def run(self, index: Index, ops: list[Any], answers: list[Any]) -> None:
-        """Execute a frame. Raises: Violation where an answer is wrong."""
+        """Execute a frame.
+
+        Raises:
+            Violation: Raised where an answer is wrong.
+        """
 
 
 class Execution(NamedTuple):

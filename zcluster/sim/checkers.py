@@ -457,7 +457,11 @@ class ReplicaModel:
         self.suspect_tail = False  # a power cut in a weak durability mode
 
     def step(self, replica: ReplicaId, core: Core) -> invariants.CoreSummary:
-        """Look at the core after a turn: each of its own invariants must hold. Raises: Violation."""
+        """Look at the core after a turn: each of its own invariants must hold.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         before = self.before
         try:
             invariants.check_state(core, before.commit_index if before is not None else 0)
@@ -506,7 +510,11 @@ def has_majority(replicas: Iterable[ReplicaId], voters: tuple[ReplicaId, ...]) -
 
 
 def check_successor(replica: ReplicaId, before: Configuration, after: Configuration) -> None:
-    """Raises: Violation if majorities of the two configurations need not intersect, or their accept quorums differ."""
+    """Check that one configuration may follow another.
+
+    Raises:
+        Violation: Their majorities need not intersect, or their accept quorums differ.
+    """
     together = set(before.voters) | set(after.voters)
     if before.accept_quorum != after.accept_quorum:
         raise Violation("one accept quorum", f"{replica} goes from {before} to {after}")
@@ -527,7 +535,11 @@ class Configurations:
         self._fresh: list[tuple[ReplicaId, Term, Configuration, Configuration]] = []
 
     def written(self, replica: ReplicaId, entry: Entry, before: Configuration) -> Configuration:
-        """An entry as it is handed to the disk. `before`: in force in front of it. Raises: Violation."""
+        """An entry as it is handed to the disk. `before`: in force in front of it.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         after = configuration_of(entry)
         key = (entry.index, entry.epoch)
         if key not in self._written:
@@ -538,7 +550,11 @@ class Configurations:
 
     def check_fresh(self, highest: Index, commits: set[Term]) -> None:
         """At the end of the turn that wrote them, when all that it committed is known: up to `highest` of the log,
-        something in the terms `commits`. Raises: Violation."""
+        something in the terms `commits`.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         fresh, self._fresh = self._fresh, []
         for replica, term, before, after in fresh:
             if before.index > highest:
@@ -553,7 +569,11 @@ class Configurations:
             self.committed = found
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Check a configuration that a client was told is in force. Raises: Violation."""
+        """Check a configuration that a client was told is in force.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
 
     def possible(self) -> list[Configuration]:
         last = self.committed.index

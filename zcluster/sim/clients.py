@@ -33,11 +33,14 @@ OP_BYTES: Final = 32  # about what one takes on the wire
 class Work(Protocol):
     """Draws the operations of one client."""
 
-    def choose(self) -> Ask: ...
+    def choose(self) -> Ask:
+        """Draw a caller's next call."""
 
-    def following(self, call: Call, result: Any) -> Ask | None: ...
+    def following(self, call: Call, result: Any) -> Ask | None:
+        """Return the call that must follow `call` without a pause, or None."""
 
-    def last(self) -> Sequence[Ask]: ...
+    def last(self) -> Sequence[Ask]:
+        """Draw the calls that must succeed after the faults have healed."""
 
 
 class Judge(Protocol):
@@ -50,8 +53,22 @@ class Judge(Protocol):
     def returned(self, call: Call, value: Any) -> None: ...
 
 
+class _PendingCall(NamedTuple):
+    """The token that the session returns with a call's result. See `SimulatedClient.ask` for the fields."""
+
+    call: Call
+    caller: int
+    then: Callable[[Any], None] | None
+    once: bool
+
+
 class SimulatedClient:
-    """One session. `busy`: calls under way."""
+    """A production `ClientSession` on the simulated network, shared by several callers.
+
+    Attributes:
+        busy: The number of calls in flight.
+        stopped: Whether the callers have stopped drawing new calls.
+    """
 
     def __init__(
         self, world: World, network: Network, cluster: Cluster, judge: Judge, work: Work, number: int, load: Load
@@ -78,6 +95,7 @@ class SimulatedClient:
         )
 
     def begin(self) -> None:
+        """Connect to all nodes, and schedule the first call of each caller."""
         for replica in self._cluster.nodes:
             self.session.connected(replica, self._world.now)
         for caller in range(self._load.callers):
@@ -95,59 +113,85 @@ class SimulatedClient:
         ask: Ask,
         caller: int = 0,
         *,
+        once: bool = False,
         patient: bool = False,
         like: Call | None = None,
         then: Callable[[Any], None] | None = None,
     ) -> Call:
-        """Begin one call. `caller`: asks on when it is answered; one below 0 does not. `patient`: with the longest
-        timeout, and reads linearizable; `like`: with the consistency of that one; `then`: is given the answer, and the
-        caller does not ask on."""
-        draw, load, now = self._random, self._load, self._world.now
-        low, high = load.timeout
-        deadline = now + (high if patient else low + draw.randrange(high - low + 1))
-        level, bound_ms = wire.LINEARIZABLE, 0
-        if ask.replica != NO_REPLICA:
-            level, bound_ms = wire.EVENTUAL, ask.replica  # an eventual read names its replica in place of a bound
-        elif like is not None:
-            level, bound_ms = like.consistency, like.bound_ms
-        elif ask.level >= 0 and not patient:
-            level = ask.level
-        elif ask.only_reads and not ask.program and not patient:
-            level = load.levels[draw.randrange(len(load.levels))]
-            bound_ms = draw.choice((20, 200, 1000)) if level == wire.BOUNDED else 0
-        me = self._number * CALLERS_MAX + caller
-        session, ops = self.session, ask.ops
-        self.busy += 1
+        """Begin one call. When it is answered, its caller draws the next call, unless `once` or `then` is given.
+
+        Args:
+            ask: The operations to send.
+            caller: The caller's number within this client.
+            once: Make no further call after this one.
+            patient: Use the longest timeout, and read linearizably.
+            like: An earlier call whose consistency level this one uses.
+            then: A function that receives the result or the error.
+
+        Returns:
+            The judge's record of the call.
+        """
+        deadline = self._world.now + self._draw_timeout(patient)
+        level, bound_ms = self._draw_consistency(ask, patient, like)
+        caller_id = self._number * CALLERS_MAX + caller
         if ask.program:
-            call = self._judge.called_all(me, ops, level)
-            token = (call, caller, then)
-            if ask.only_reads:
-                session.read_all(list(ops), token, deadline, level)
-            else:
-                session.write_all(list(ops), token, deadline, OP_BYTES * len(ops))
+            call = self._judge.called_all(caller_id, ask.ops, level)
         else:
-            call = self._judge.called(me, ops[0], level, bound_ms)
-            token = (call, caller, then)
-            if ask.only_reads:
-                session.read(ops[0], token, deadline, level, bound_ms)
-            else:
-                session.write(ops[0], token, deadline, OP_BYTES)
+            call = self._judge.called(caller_id, ask.ops[0], level, bound_ms)
+        self.busy += 1
+        pending = _PendingCall(call, caller, then, once)
+        if ask.program and ask.only_reads:
+            self.session.read_all(list(ask.ops), pending, deadline, level)
+        elif ask.program:
+            self.session.write_all(list(ask.ops), pending, deadline, OP_BYTES * len(ask.ops))
+        elif ask.only_reads:
+            self.session.read(ask.ops[0], pending, deadline, level, bound_ms)
+        else:
+            self.session.write(ask.ops[0], pending, deadline, OP_BYTES)
         self.pump()
         return call
 
-    def _take_result(self, call: Call, caller: int, then: Callable[[Any], None] | None, value: Any) -> None:
-        self.busy -= 1
-        self._judge.returned(call, value)
-        if then is not None:
-            then(value)
-        elif self.stopped or caller < 0:
-            return
-        elif (following := self.work.following(call, value)) is not None:
-            self._world.after(0, self._ask_on, following, caller, call)
-        else:
-            self._world.after(int(self._random.expovariate(1.0) * self._load.think), self._issue, caller)
+    def _draw_timeout(self, patient: bool) -> Nanoseconds:
+        shortest, longest = self._load.timeout
+        if patient:
+            return longest
+        return shortest + self._random.randrange(longest - shortest + 1)
 
-    def _ask_on(self, ask: Ask, caller: int, like: Call) -> None:
+    def _draw_consistency(self, ask: Ask, patient: bool, like: Call | None) -> tuple[int, int]:
+        """Return a call's consistency level, and its staleness bound in milliseconds."""
+        if ask.replica != NO_REPLICA:
+            return wire.EVENTUAL, ask.replica  # an eventual read names its replica in place of a bound
+        if like is not None:
+            return like.consistency, like.bound_ms
+        if patient:
+            return wire.LINEARIZABLE, 0
+        if ask.level >= 0:
+            return ask.level, 0
+        if ask.program or not ask.only_reads:
+            return wire.LINEARIZABLE, 0
+        levels = self._load.levels
+        level = levels[self._random.randrange(len(levels))]
+        if level == wire.BOUNDED:
+            return level, self._random.choice((20, 200, 1000))
+        return level, 0
+
+    def _take_result(self, pending: _PendingCall, value: Any) -> None:
+        """Have the judge check a call's result or error, and schedule the caller's next call."""
+        self.busy -= 1
+        self._judge.returned(pending.call, value)
+        if pending.then is not None:
+            pending.then(value)
+            return
+        if self.stopped or pending.once:
+            return
+        following = self.work.following(pending.call, value)
+        if following is not None:
+            self._world.after(0, self._ask_following, following, pending.caller, pending.call)
+        else:
+            pause = int(self._random.expovariate(1.0) * self._load.think)
+            self._world.after(pause, self._issue, pending.caller)
+
+    def _ask_following(self, ask: Ask, caller: int, like: Call) -> None:
         if not self.stopped:
             self.ask(ask, caller, like=like)
 
@@ -159,6 +203,7 @@ class SimulatedClient:
     # -- what arrives -------------------------------------------------------------------------------------------------
 
     def replied(self, replica: ReplicaId, head: bytes, body: bytes) -> None:
+        """Pass a reply that the network has delivered to the session."""
         kind, request = wire.HEAD.unpack(head)
         self.session.received(replica, kind, request, body, self._world.now)
         self.pump()
@@ -179,39 +224,31 @@ class SimulatedClient:
         """
         self.stopped = True
         nodes = self.session.nodes
-        nodes.leader, nodes.term = NO_REPLICA, 0
-        self._network, self._cluster = network, cluster
+        nodes.leader = NO_REPLICA
+        nodes.term = 0
+        self._network = network
+        self._cluster = cluster
         nodes.keep(cluster.nodes)
 
     # -- the driver of the session ------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Send the session's output. Call this after every input to the session."""
-        session, now = self.session, self._world.now
+        """Send the session's messages, deliver its results and set its timer. Call this after every input to it."""
+        session = self.session
+        now = self._world.now
         session.flush(now)
         while session.sends:
             sends, session.sends = session.sends, []
             for replica, head, body in sends:
-                node = self._cluster.nodes.get(replica)
-                if node is None or (node.life is None and self._random.random() < 0.5):
-                    session.unsent(replica, head, now)
-                    continue
-                kind, request = wire.HEAD.unpack(head)
-                self._network.send(
-                    self.endpoint,
-                    replica,
-                    self._cluster.loop.client_arrived,
-                    replica,
-                    (self.identity, kind, request, body),
-                )
+                self._send(replica, head, body)
         if session.results:
             results, session.results = session.results, []
-            for (call, caller, then), value in results:
-                self._take_result(call, caller, then, value)
+            for pending, value in results:
+                self._take_result(pending, value)
         if session.standing.notices:
-            told, session.standing.notices = session.standing.notices, []
-            for receiver, news in told:
-                receiver.receive(news)
+            notices, session.standing.notices = session.standing.notices, []
+            for receiver, notice in notices:
+                receiver.receive(notice)
         for stranger in sorted(session.nodes.strangers):
             self._world.after(FIND_NODE, self.node_up, stranger)
         session.nodes.strangers.clear()
@@ -220,7 +257,18 @@ class SimulatedClient:
             self._wake_at = max(due, now + 1)
             self._world.at(self._wake_at, self._wake, self._wake_at)
 
+    def _send(self, replica: ReplicaId, head: bytes, body: bytes) -> None:
+        """Put a message on the network. Half of the messages for a node that is down are reported as unsent."""
+        node = self._cluster.nodes.get(replica)
+        if node is None or (node.life is None and self._random.random() < 0.5):
+            self.session.unsent(replica, head, self._world.now)
+            return
+        kind, request = wire.HEAD.unpack(head)
+        message = (self.identity, kind, request, body)
+        self._network.send(self.endpoint, replica, self._cluster.loop.client_arrived, replica, message)
+
     def _wake(self, due: Nanoseconds) -> None:
+        """Handle the session's timer, unless an earlier timer has replaced this one."""
         if due != self._wake_at:
             return
         self._wake_at = NEVER
@@ -265,7 +313,9 @@ CALM: Final = Load(sessions=1, callers=1, think=500 * MS)
 
 def draw_load(draw: Random, *, drifts: bool) -> Load:
     """Draw a load. `drifts`: the clocks drift, so lease reads and bounded reads are left out."""
-    levels = (wire.LINEARIZABLE, wire.LEASE, wire.BOUNDED, wire.EVENTUAL)
+    levels: tuple[int, ...] = (wire.LINEARIZABLE, wire.LEASE, wire.BOUNDED, wire.EVENTUAL)
+    if drifts:
+        levels = (wire.LINEARIZABLE, wire.EVENTUAL)
     return Load(
         sessions=draw.choice((1, 2, 3)),
         callers=draw.choice((1, 2, 4)),
@@ -274,7 +324,7 @@ def draw_load(draw: Random, *, drifts: bool) -> Load:
         read_share=draw.choice((0.1, 0.4, 0.7, 0.95)),
         pipeline_share=draw.choice((0.0, 0.1, 0.5)),
         list_share=draw.choice((0.0, 0.1, 0.3)),
-        levels=(wire.LINEARIZABLE, wire.EVENTUAL) if drifts else levels,
+        levels=levels,
     )
 
 
@@ -307,9 +357,10 @@ class KeyValueWork:
         self._listings: dict[int, Listing] = {}  # by scan id
 
     def choose(self) -> Ask:
-        draw, load = self._random, self._load
+        draw = self._random
+        load = self._load
         if load.later_share and draw.random() < load.later_share:
-            return self._later()
+            return self._newer_operation()
         if draw.random() < load.pipeline_share:
             return self._pipeline()
         if draw.random() >= load.read_share:
@@ -324,38 +375,47 @@ class KeyValueWork:
         count = draw.randint(1, PROGRAM_OPS_MAX)
         if draw.random() < self._load.read_share / 2:
             return Ask(tuple(self._get() for _ in range(count)), program=True, only_reads=True)
-        ops = [self._get() if draw.random() < 0.3 else self._write() for _ in range(count)]
+        ops = []
+        for _ in range(count):
+            if draw.random() < 0.3:
+                ops.append(self._get())
+            else:
+                ops.append(self._write())
         ops.insert(draw.randint(0, count), (wire.OP_PUT, self._key(), self._value()))
         if draw.random() < 0.5:
             counter = f"{COUNTER}{draw.randrange(2)}"
             ops.insert(draw.randint(0, count), (wire.OP_INCREMENT, counter, draw.randint(-3, 9)))
         return Ask(tuple(ops), program=True)
 
-    def _later(self) -> Ask:
+    def _newer_operation(self) -> Ask:
         """Draw an operation that was added after cluster version 1."""
         draw = self._random
         if draw.random() < 0.15:
-            return (
-                self._listing() if draw.random() < 0.7 else Ask(((wire.OP_TTL, self._passing_key()),), only_reads=True)
-            )
+            if draw.random() < 0.7:
+                return self._listing()
+            return Ask(((wire.OP_TTL, self._expiring_key()),), only_reads=True)
         dice = draw.random()
         if dice < 0.3:
-            key = self._key() if draw.random() < 0.3 else self._passing_key()
+            key = self._key() if draw.random() < 0.3 else self._expiring_key()
             return Ask(((wire.OP_GET_META, key),), only_reads=True)
         if dice < 0.45:
             return Ask((self._increment(),))
-        return Ask((self._transaction() if dice < 0.7 else self._passing(),))
+        if dice < 0.7:
+            return Ask((self._transaction(),))
+        return Ask((self._expiring_write(),))
 
     def _listing(self) -> Ask:
-        """The first page of a listing or a count."""
+        """Draw the request for the first page of a listing or a count."""
         draw = self._random
         self._serial += 1
-        prefix, after = draw.choice(("", "", "k", PASSING)), draw.choice((None, None, self._key()))
+        prefix = draw.choice(("", "", "k", PASSING))
+        after = draw.choice((None, None, self._key()))
         listing = Listing(prefix, after, None, "linearizable", self._serial, with_values=draw.random() < 0.8)
         self._listings[self._serial] = listing
         return Ask((tuple(listing.op),), only_reads=True)
 
     def _next_page(self, scan_id: int, page: Any) -> Ask | None:
+        """Return the request for the page after `page`, or None if the listing has ended or failed."""
         listing = self._listings.pop(scan_id)
         if isinstance(page, Exception):
             return None
@@ -368,56 +428,71 @@ class KeyValueWork:
 
     def _increment(self) -> Op:
         draw = self._random
-        key, by = f"{COUNTER}{draw.randrange(2)}", draw.randint(-3, 9)
+        key = f"{COUNTER}{draw.randrange(2)}"
+        by = draw.randint(-3, 9)
         if draw.random() < 0.2:
             return (wire.OP_INCREMENT_TTL, key, by, draw.choice(TTLS_MS))
         return (wire.OP_INCREMENT, key, by)
 
-    def _passing_key(self) -> str:
+    def _expiring_key(self) -> str:
         return f"{PASSING}{self._random.randrange(self._load.keys)}"
 
-    def _passing(self) -> Op:
+    def _expiring_write(self) -> Op:
         """Draw a write of a key that may expire."""
         draw = self._random
-        key, value, dice = self._passing_key(), self._value(), draw.random()
+        key = self._expiring_key()
+        value = self._value()
+        dice = draw.random()
         if dice < 0.35:
             return (wire.OP_PUT_TTL, key, value, draw.choice(TTLS_MS))
         if dice < 0.45:
             return (wire.OP_RENEW, key, draw.choice((None, *TTLS_MS)))
         if dice < 0.7:
             leases = self._promises.leases()
-            return (wire.OP_PUT_LEASE, key, value, draw.choice(leases) if leases and draw.random() < 0.9 else 1)
+            if leases and draw.random() < 0.9:
+                return (wire.OP_PUT_LEASE, key, value, draw.choice(leases))
+            return (wire.OP_PUT_LEASE, key, value, 1)  # a lease that is unlikely to exist
+        if dice < 0.76:
+            return (wire.OP_DELETE, key)
         if dice < 0.8:
-            return (wire.OP_DELETE, key) if dice < 0.76 else (wire.OP_DELETE_PREFIX, draw.choice((PASSING, key)))
+            return (wire.OP_DELETE_PREFIX, draw.choice((PASSING, key)))
         return (draw.choice((wire.OP_PUT, wire.OP_APPEND)), key, value)
 
     def _transaction(self) -> Op:
-        draw, promises = self._random, self._promises
+        """Draw a transaction: comparisons that mostly hold, and the steps of both branches."""
+        draw = self._random
         comparisons: list[tuple[str, bytes | int | None]] = []
         for _ in range(draw.choice((0, 1, 1, 2))):
-            key = self._passing_key()
-            comparisons.append((key, promises.revision(key) if draw.random() < 0.5 else promises.value(key)))
+            key = self._expiring_key()
+            if draw.random() < 0.5:
+                comparisons.append((key, self._promises.revision(key)))
+            else:
+                comparisons.append((key, self._promises.value(key)))
         if draw.random() < 0.2:
-            comparisons.append((self._passing_key(), b"never"))
+            comparisons.append((self._expiring_key(), b"never"))
         branches = [[self._step() for _ in range(draw.randrange(4))] for _ in range(2)]
-        draw.choice(branches).insert(0, (wire.OP_PUT, self._passing_key(), self._value()))  # by which it is found
+        # The checkers find the transaction in the log by the unique value of this put.
+        draw.choice(branches).insert(0, (wire.OP_PUT, self._expiring_key(), self._value()))
         return (wire.OP_TRANSACT, wire.encode((comparisons, *branches)))
 
     def _step(self) -> Op:
         """Draw a step of a transaction. Some steps fail, which undoes the others."""
         dice = self._random.random()
         if dice < 0.5:
-            return self._passing()
+            return self._expiring_write()
         if dice < 0.7:
-            return (self._random.choice((wire.OP_GET, wire.OP_GET_META)), self._passing_key())
+            return (self._random.choice((wire.OP_GET, wire.OP_GET_META)), self._expiring_key())
         if dice < 0.75:
             return (wire.OP_COUNT, self._random.choice(("", PASSING)))
-        return self._increment() if dice < 0.9 else (wire.OP_INCREMENT, self._passing_key(), 1)
+        if dice < 0.9:
+            return self._increment()
+        return (wire.OP_INCREMENT, self._expiring_key(), 1)  # fails if the key holds no number
 
     def _key(self) -> str:
         return f"k{self._random.randrange(self._load.keys)}"
 
     def _value(self) -> bytes:
+        """Return a value that no other write of the run has."""
         self._serial += 1
         return b"%d.%d;" % (self._number, self._serial)
 
@@ -426,7 +501,9 @@ class KeyValueWork:
 
     def _write(self) -> Op:
         draw = self._random
-        key, value, dice = self._key(), self._value(), self._random.random()
+        key = self._key()
+        value = self._value()
+        dice = draw.random()
         if dice < 0.4:
             return (wire.OP_PUT, key, value)
         if dice < 0.65:
@@ -434,7 +511,9 @@ class KeyValueWork:
         if dice < 0.75:
             return (wire.OP_DELETE, key)
         expected = self._promises.value(key) if draw.random() < 0.8 else None
-        return (wire.OP_CAS, key, expected, value if draw.random() < 0.8 else None)
+        if draw.random() < 0.8:
+            return (wire.OP_CAS, key, expected, value)
+        return (wire.OP_CAS, key, expected, None)  # a conditional delete
 
     def following(self, call: Call, result: Any) -> Ask | None:
         """Return the call that follows without a pause: the next page of a listing."""
@@ -444,7 +523,10 @@ class KeyValueWork:
         if op[0] != wire.OP_LIST or isinstance(result, Exception):
             return None
         after = take_page({}, result)
-        return None if after is None else Ask(((*op[:2], after, op[3]),), only_reads=True)
+        if after is None:
+            return None
+        code, prefix, _, limit = op
+        return Ask(((code, prefix, after, limit),), only_reads=True)
 
     def last(self) -> tuple[Ask, Ask]:
         """Draw a final write and a final read, which must be answered once the faults have healed."""

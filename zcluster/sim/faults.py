@@ -104,7 +104,11 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def parse_groups(text: str) -> tuple[str, ...]:
-    """`all`, `none`, or names with commas between. Raises: InvalidInput."""
+    """Parse the value of `--faults`: `all`, `none`, or names of groups separated by commas.
+
+    Raises:
+        InvalidInput: A name is not one of GROUPS.
+    """
     if text == "all":
         return GROUPS
     names = [name for name in text.split(",") if name]
@@ -127,7 +131,10 @@ def draw_schedule(
 
     `changes`: the members change. Every disk is then needed sooner or later, so none is damaged for good.
     """
-    kinds = [kind for group in groups for kind in KINDS.get(group, ()) if (group == MEMBERSHIP) <= changes]
+    kinds: list[str] = []
+    for group in groups:
+        if changes or group != MEMBERSHIP:
+            kinds += KINDS.get(group, ())
     if changes:
         kinds = [kind for kind in kinds if kind not in DAMAGE]
     if weak:
@@ -163,7 +170,7 @@ def draw_restores(draw: Random, span: Nanoseconds) -> list[Fault]:
 
 
 def draw_file_damage(draw: Random, span: Nanoseconds) -> list[Fault]:
-    """When stream segments are damaged or removed."""
+    """Draw the faults that damage or remove stream segments."""
     return [
         Fault(draw.randrange(span), draw.choice(FILE_DAMAGE), draw.randrange(1000 * MS), draw.getrandbits(32))
         for _ in range(draw.choice((0, 2, 6)))
@@ -215,7 +222,7 @@ class Faults:
         self.fragile = world.random("atlas").sample(replicas, len(replicas) - quorum)
         for replica in self.fragile:
             cluster.nodes[replica].disk.remember = True
-        self._keys = 0
+        self._partition_count = 0
 
     def heal(self) -> None:
         """Heal every fault, except lasting damage."""
@@ -233,17 +240,13 @@ class Faults:
         self._healed = True
 
     def do(self, fault: Fault) -> None:
+        """Inject a fault now, unless the faults have been healed. `Run` calls this at the fault's scheduled time."""
         if self._healed:
             return
-        draw = Random(fault.dice)
         self._world.trace.add(self._world.now, 0, fault.kind)
         self.done.append(fault)
-        kind, _, detail = fault.kind.partition(" ")
-        if kind == "partition":
-            self._partition(detail, fault, draw)
-        else:
-            action: Callable[[Fault, Random], None] = getattr(self, f"_{kind}")
-            action(fault, draw)
+        inject = INJECTORS[fault.kind]
+        inject(self, fault, Random(fault.dice))
 
     def _later(self, span: Nanoseconds, action: Callable[..., object], *arguments: object) -> None:
         """Schedule the end of a fault, unless `heal` ends it first."""
@@ -253,14 +256,15 @@ class Faults:
         if not self._healed:
             action(*arguments)
 
-    def _any(self, draw: Random) -> Node:
+    def _any_node(self, draw: Random) -> Node:
         return draw.choice(self._cluster.present())
 
-    def _leading(self, draw: Random) -> Node:
+    def _leader_or_any_node(self, draw: Random) -> Node:
         leader = self._cluster.leader()
-        return self._cluster.nodes[leader] if leader else self._any(draw)
+        return self._cluster.nodes[leader] if leader else self._any_node(draw)
 
-    def _fragile(self, draw: Random) -> Node | None:
+    def _fragile_node(self, draw: Random) -> Node | None:
+        """Draw a node of the minority whose disks may be damaged, or return None if none may be now."""
         if not self.fragile or not self._damage_is_fair():
             return None
         return self._cluster.nodes[draw.choice(self.fragile)]
@@ -295,36 +299,37 @@ class Faults:
     def _lossy(self, fault: Fault, draw: Random) -> None:
         self._network.loss = draw.random() * 0.3
         self._network.duplication = draw.random() * 0.5
-        self._later(fault.span, self._calm)
+        self._later(fault.span, self._mend_links)
 
     def _slow_links(self, fault: Fault, draw: Random) -> None:
         self._network.slow = draw.random() * 0.3
         self._network.slow_max = int(draw.random() * 4 * self._election_timeout)
-        self._later(fault.span, self._calm)
+        self._later(fault.span, self._mend_links)
 
     def _slow(self, fault: Fault, draw: Random) -> None:
         """Each message from and to one node takes longer."""
-        node = self._any(draw)
+        node = self._any_node(draw)
         self._network.slow_nodes[node.id] = int(draw.choice((0.1, 0.5, 2.0)) * self._election_timeout)
         self._later(fault.span, self._network.mend, node.id)
 
     def _flaky(self, fault: Fault, draw: Random) -> None:
-        node = self._any(draw)
+        node = self._any_node(draw)
         self._network.flaky_nodes[node.id] = draw.choice((0.05, 0.3, 0.7))
         self._later(fault.span, self._network.mend, node.id)
 
-    def _calm(self) -> None:
+    def _mend_links(self) -> None:
         self._network.loss = self._network.duplication = self._network.slow = 0.0
 
-    def _partition(self, kind: str, fault: Fault, draw: Random) -> None:
-        self._keys += 1
+    def _partition(self, fault: Fault, draw: Random) -> None:
+        kind = fault.kind.removeprefix("partition ")
+        self._partition_count += 1
         pairs = partition(kind, self._reachable(), self._clients, draw, self._cluster.leader())
-        self._network.cut(self._keys, pairs)
+        self._network.cut(self._partition_count, pairs)
         if kind == "flapping":
             period = max(draw.randrange(2 * self._election_timeout), MS)
-            self._flap(self._keys, pairs, period, self._world.now + fault.span)
+            self._flap(self._partition_count, pairs, period, self._world.now + fault.span)
         else:
-            self._later(fault.span, self._network.heal, self._keys)
+            self._later(fault.span, self._network.heal, self._partition_count)
 
     def _reachable(self) -> list[int]:
         return [node.id for node in self._cluster.present()]
@@ -338,14 +343,14 @@ class Faults:
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def _kill(self, fault: Fault, draw: Random) -> None:
-        self._crash(self._any(draw), None, fault)
+        self._crash(self._any_node(draw), None, fault)
 
     def _kill_leader(self, fault: Fault, draw: Random) -> None:
-        self._crash(self._leading(draw), None, fault)
+        self._crash(self._leader_or_any_node(draw), None, fault)
 
     def _power_loss(self, fault: Fault, draw: Random) -> None:
         """Cut the power of one node's disk, which loses some or all of its unsynced data."""
-        self._crash(self._any(draw), draw.choice(("nothing", "random", "random")), fault)
+        self._crash(self._any_node(draw), draw.choice(("nothing", "random", "random")), fault)
 
     def _crash(self, node: Node, keep: str | None, fault: Fault) -> None:
         self._cluster.crash(node.id, keep)
@@ -353,14 +358,14 @@ class Faults:
 
     def _crash_in_write(self, fault: Fault, draw: Random) -> None:
         """Crash a process soon, in the middle of a call that changes the disk."""
-        node = self._any(draw)
+        node = self._any_node(draw)
         node.disk.crash_after = draw.choice((1, 2, 3, 5, 8, 20))
         node.crash_keeps = draw.choice((None, "nothing", "random")) if self._loss_window is None else None
         self._later(fault.span, self._stop_waiting, node)
         self._later(fault.span + 10 * MS, self._cluster.start, node.id)
 
     def _crash_in_start(self, fault: Fault, draw: Random) -> None:
-        node = self._any(draw)
+        node = self._any_node(draw)
         self._cluster.crash(node.id)
         node.disk.crash_after = draw.choice((1, 2, 3, 5, 8))
         self._later(fault.span // 2, self._start_and_crash, node, draw.choice((1, 2, 3, 5, 8)))
@@ -390,16 +395,16 @@ class Faults:
             self._later(draw.randrange(fault.span + 1), self._cluster.start, node.id)
 
     def _transfer(self, fault: Fault, draw: Random) -> None:
-        self._cluster.hand_over(self._leading(draw).id, draw.choice([0, *self._reachable()]))
+        self._cluster.hand_over(self._leader_or_any_node(draw).id, draw.choice([0, *self._reachable()]))
 
     def _checkpoint(self, fault: Fault, draw: Random) -> None:
-        self._cluster.checkpoint(self._any(draw).id)
+        self._cluster.checkpoint(self._any_node(draw).id)
 
     def _pause(self, fault: Fault, draw: Random) -> None:
-        self._freeze(self._any(draw), fault)
+        self._freeze(self._any_node(draw), fault)
 
     def _pause_leader(self, fault: Fault, draw: Random) -> None:
-        self._freeze(self._leading(draw), fault)
+        self._freeze(self._leader_or_any_node(draw), fault)
 
     def _freeze(self, node: Node, fault: Fault) -> None:
         self._cluster.pause(node.id)
@@ -408,20 +413,20 @@ class Faults:
     # -- disks --------------------------------------------------------------------------------------------------------
 
     def _sync_error(self, fault: Fault, draw: Random) -> None:
-        self._fail(self._any(draw), "fdatasync", errno.EIO, fault)
+        self._fail(self._any_node(draw), "fdatasync", errno.EIO, fault)
 
     def _write_error(self, fault: Fault, draw: Random) -> None:
-        self._fail(self._any(draw), "pwritev", draw.choice((errno.EIO, errno.ENOSPC)), fault)
+        self._fail(self._any_node(draw), "pwritev", draw.choice((errno.EIO, errno.ENOSPC)), fault)
 
     def _read_error(self, fault: Fault, draw: Random) -> None:
-        self._fail(self._any(draw), "pread", errno.EIO, fault)
+        self._fail(self._any_node(draw), "pread", errno.EIO, fault)
 
     def _fail(self, node: Node, operation: str, code: int, fault: Fault) -> None:
         node.disk.fail(operation, code)
         self._later(fault.span + 20 * MS, self._cluster.start, node.id)
 
     def _full(self, fault: Fault, draw: Random) -> None:
-        node = self._any(draw)
+        node = self._any_node(draw)
         node.disk.capacity = draw.randrange(1, 60_000)
         self._later(fault.span, self._make_room, node)
 
@@ -430,14 +435,14 @@ class Faults:
         self._cluster.start(node.id)
 
     def _slow_disk(self, fault: Fault, draw: Random) -> None:
-        node = self._any(draw)
+        node = self._any_node(draw)
         node.slow_disk = draw.choice((5, 50, 500, 2000)) * MS
         self._later(fault.span, setattr, node, "slow_disk", 0)
 
     def _flip_log(self, fault: Fault, draw: Random) -> None:
         """One bit of a segment, below the last proof that the bytes were synced. The next start finds it, unless
         the process reads those bytes back before."""
-        node = self._fragile(draw)
+        node = self._fragile_node(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw)
         if node is not None and place is not None:
             self._checkers.replicas[node.id].damaged = True
@@ -456,7 +461,7 @@ class Faults:
             self._crash(node, None, fault)
 
     def _flip_checkpoint(self, fault: Fault, draw: Random) -> None:
-        node = self._fragile(draw)
+        node = self._fragile_node(draw)
         if node is None:
             return
         paths = [path for path in sorted(node.disk.current) if path.endswith(".ckpt")]
@@ -481,7 +486,7 @@ class Faults:
     def _damage_files(self, harm: Callable[[Node, str], None], count: int | None, fault: Fault, draw: Random) -> None:
         """Harm `count` stream segments of one node, or all. Mostly its process runs on, and it leads if it may."""
         leader = self._cluster.leader()
-        node = self._cluster.nodes[leader] if leader in self.fragile else self._fragile(draw)
+        node = self._cluster.nodes[leader] if leader in self.fragile else self._fragile_node(draw)
         if node is None:
             return
         paths = [path for path in sorted(node.disk.current) if path.endswith(".dat")]
@@ -494,7 +499,7 @@ class Faults:
 
     def _misread(self, fault: Fault, draw: Random) -> None:
         """Make one read at the next start return the bytes of another place."""
-        node = self._fragile(draw)
+        node = self._fragile_node(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw, 2 * UNIT)
         if node is not None and place is not None:
             self._checkers.replicas[node.id].damaged = True
@@ -504,7 +509,7 @@ class Faults:
 
     def _lost_write(self, fault: Fault, draw: Random) -> None:
         """Lose a write that the disk had reported durable, below the last proof of a sync."""
-        node = self._fragile(draw)
+        node = self._fragile_node(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw, 2 * UNIT)
         if node is not None and place is not None:
             path, offset = place
@@ -515,7 +520,7 @@ class Faults:
 
     def _wipe(self, fault: Fault, draw: Random) -> None:
         """Replace a node's disk. The replica must not come back under its old id."""
-        node = self._fragile(draw)
+        node = self._fragile_node(draw)
         if node is not None and draw.random() < 0.3:
             self._checkers.replicas[node.id].damaged = True
             self._cluster.crash(node.id)
@@ -562,27 +567,73 @@ class Faults:
 
     def _wall_jump(self, fault: Fault, draw: Random) -> None:
         years = draw.choice((-30, -1, 1, 30)) if draw.random() < 0.3 else 0
-        node = self._any(draw)
+        node = self._any_node(draw)
         node.wall_offset_ms = years * 31_557_600_000 + draw.randrange(-600_000, 600_000)
 
     def _deaf_leader(self, fault: Fault, draw: Random) -> None:
         """Cut the leader off from its peers but not all clients, with timers so late that it does not notice."""
-        node = self._leading(draw)
-        self._keys += 1
+        node = self._leader_or_any_node(draw)
+        self._partition_count += 1
         with_it = [client for client in self._clients if draw.random() < 0.5]
         others = [other for other in (*self._reachable(), *self._clients) if other not in (node.id, *with_it)]
-        self._network.cut(self._keys, [pair for other in others for pair in ((node.id, other), (other, node.id))])
+        self._network.cut(
+            self._partition_count, [pair for other in others for pair in ((node.id, other), (other, node.id))]
+        )
         apart = [other for other in others if other in self._cluster.nodes]
-        self._network.cut(-self._keys, [pair for a in apart for b in with_it for pair in ((a, b), (b, a))])
+        self._network.cut(-self._partition_count, [pair for a in apart for b in with_it for pair in ((a, b), (b, a))])
         node.late = max(fault.span, MS)
-        self._later(fault.span, self._network.heal, self._keys)
-        self._later(fault.span, self._network.heal, -self._keys)
+        self._later(fault.span, self._network.heal, self._partition_count)
+        self._later(fault.span, self._network.heal, -self._partition_count)
         self._later(fault.span, setattr, node, "late", 0)
 
     def _late_timers(self, fault: Fault, draw: Random) -> None:
-        node = self._any(draw)
+        node = self._any_node(draw)
         node.late = draw.choice((1, 20, 200, 1000)) * MS
         self._later(fault.span, setattr, node, "late", 0)
+
+
+INJECTORS: Final[dict[str, Callable[[Faults, Fault, Random], None]]] = {
+    "lossy": Faults._lossy,
+    "slow_links": Faults._slow_links,
+    "slow": Faults._slow,
+    "flaky": Faults._flaky,
+    "kill": Faults._kill,
+    "kill_leader": Faults._kill_leader,
+    "power_loss": Faults._power_loss,
+    "crash_in_write": Faults._crash_in_write,
+    "crash_in_start": Faults._crash_in_start,
+    "transfer": Faults._transfer,
+    "power_cut": Faults._power_cut,
+    "checkpoint": Faults._checkpoint,
+    "pause": Faults._pause,
+    "pause_leader": Faults._pause_leader,
+    "sync_error": Faults._sync_error,
+    "write_error": Faults._write_error,
+    "read_error": Faults._read_error,
+    "full": Faults._full,
+    "slow_disk": Faults._slow_disk,
+    "flip_log": Faults._flip_log,
+    "flip_checkpoint": Faults._flip_checkpoint,
+    "misread": Faults._misread,
+    "lost_write": Faults._lost_write,
+    "wipe": Faults._wipe,
+    "flip_file": Faults._flip_file,
+    "lose_file": Faults._lose_file,
+    "lose_all_files": Faults._lose_all_files,
+    "wall_jump": Faults._wall_jump,
+    "late_timers": Faults._late_timers,
+    "deaf_leader": Faults._deaf_leader,
+    "grow": Faults._grow,
+    "shrink": Faults._shrink,
+    "shrink_leader": Faults._shrink_leader,
+    "visit": Faults._visit,
+    "replace": Faults._replace,
+    "kill_in_change": Faults._kill_in_change,
+    "kill_newcomer": Faults._kill_newcomer,
+    "transfer_in_change": Faults._transfer_in_change,
+    **{f"partition {shape}": Faults._partition for shape in PARTITIONS},
+}
+"""The method that injects each kind of fault, called by `Faults.do`. The kinds in RESTORES belong to `restores`."""
 
 
 def synced_region(node: Node, cluster_id: str, draw: Random, room: int = 1) -> tuple[str, int] | None:

@@ -28,7 +28,11 @@ def _is_intact(life: Life, path: str, file: OwnedFile) -> bool:
 
 
 def check_started(life: Life) -> None:
-    """Check a process whose state is still that of its checkpoint. Raises: Violation."""
+    """Check a process whose state is still that of its checkpoint.
+
+    Raises:
+        Violation: A checked invariant does not hold.
+    """
     for path, file in _state_files(life).items():
         if path not in life.node.damaged_files and not _is_intact(life, path, file):
             raise Violation("files", f"{life.node.name} has lost {path}, which its checkpoint names")

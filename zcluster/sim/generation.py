@@ -104,7 +104,11 @@ class Generation:
         self._plan = plan
 
     def seed(self, origin: SeedState) -> None:
-        """Begin with a state, as `admin.restore` does. Raises: Violation, where it is not the right place."""
+        """Begin with a state, as `admin.restore` does.
+
+        Raises:
+            Violation: Raised where it is not the right place.
+        """
         nodes = {node.name: node for node in self.cluster.nodes.values()}
         meta = seed_nodes(lambda name: nodes[name].disk, self.spec, origin)
         if (meta.index, meta.log_time_ms) != (origin.index, origin.log_time_ms):

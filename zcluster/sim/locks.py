@@ -261,7 +261,11 @@ class Contender(Holder):
 
 
 def check_tokens(model: KeyValueModel) -> None:
-    """Raises: Violation if an earlier holder has written after a later one."""
+    """Check that the fencing tokens of the writes under the lock never decrease.
+
+    Raises:
+        Violation: An earlier holder has written after a later one.
+    """
     last = 0
     for key, value in model.changes:
         if key == GUARDED and value is not None:

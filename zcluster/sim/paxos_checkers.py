@@ -1,4 +1,4 @@
-"""The invariants of Multi-Paxos across replicas. Those of both engines are in `checkers`.
+"""The invariants of Multi-Paxos across replicas. Those of both engines are in `checkers.replicas`.
 
     property                 how it is seen
     ballots are unique       no proposer uses a ballot with another replica's id
@@ -266,7 +266,11 @@ class ChosenConfigurations(Configurations):
         self._new.append((replica, entry))
 
     def check_proposed(self, highest: Index) -> None:
-        """At the end of the turn, when all that it has chosen is known: all up to `highest`. Raises: Violation."""
+        """At the end of the turn, when all that it has chosen is known: all up to `highest`.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         new, self._new = self._new, []
         for replica, entry in new:
             if entry.index <= highest:
@@ -310,7 +314,11 @@ class ChosenConfigurations(Configurations):
         return knowing >= accept_quorum_size(len(configuration.voters), configuration.accept_quorum)
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Check a configuration that a client was told is in force. Raises: Violation."""
+        """Check a configuration that a client was told is in force.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         if not self.is_sealed(configuration):
             raise Violation("sealed when answered", f"{configuration} is acknowledged, no quorum of it has the change")
 

@@ -502,7 +502,11 @@ class Loop:
 
 
 def _check_files_are_durable(life: Life, files: Iterable[OwnedFile]) -> None:
-    """A checkpoint that names these files is about to be published. Raises: Violation."""
+    """A checkpoint that names these files is about to be published.
+
+    Raises:
+        Violation: A checked invariant does not hold.
+    """
     node = life.node
     for path in map(str, map(FileDirectory(node.disk, life.store.directory).path_of, files)):
         if path not in node.disk.durable and path not in node.damaged_files:

@@ -56,7 +56,13 @@ Record = dict[str, Any]
 class Call:
     """A caller's call in flight: one operation, or several that are sent together.
 
-    `status`: ok, fail (certainly no effect), or unknown (so far, or for ever).
+    Attributes:
+        program: Whether the call is a pipeline, whose result is a list.
+        floor: The highest log index of the operations that had returned when the call began.
+        era: The value of `Floors.era` when the call began.
+        life: The number of the cluster life in which the call began.
+        status: "ok", "fail" (it certainly had no effect), or "unknown" (so far, or for ever).
+        records: The call's records in the history.
     """
 
     __slots__ = (
@@ -101,10 +107,15 @@ class Call:
 
     @property
     def level(self) -> str:
-        return LEVELS[self.consistency] + (f"({self.bound_ms} ms)" if self.consistency == wire.BOUNDED else "")
+        """The name of the consistency level, for messages."""
+        name = LEVELS[self.consistency]
+        if self.consistency == wire.BOUNDED:
+            return f"{name}({self.bound_ms} ms)"
+        return name
 
     @property
     def strict(self) -> bool:
+        """Whether the call must see everything that returned before it began."""
         return self.consistency in (wire.LINEARIZABLE, wire.LEASE)
 
 
@@ -127,18 +138,23 @@ class Floors:
         return self._since[-1][1]
 
     def rise(self, index: Index) -> None:
+        """Note that an operation that took effect at `index` has returned now."""
         if index > self.now:
             self._since.append((self._world.now, index))
 
     def at(self, time: Nanoseconds) -> Index:
-        return self._since[max(bisect_right(self._since, time, key=lambda entry: entry[0]) - 1, 0)][1]
+        """Return the floor as it was at `time`."""
+        position = bisect_right(self._since, time, key=lambda entry: entry[0]) - 1
+        _, index = self._since[max(position, 0)]
+        return index
 
     def power_cut(self, stable: Index) -> None:
+        """Forget the floors above `stable`, the last index that certainly survives the power cut."""
         self.era += 1
         self._since = [(at, index) for at, index in self._since if index <= stable]
 
     def lowest(self, call: Call) -> Index:
-        """The oldest state that an answer to this read may show."""
+        """Return the index of the oldest state that an answer to this read may show."""
         if call.consistency == wire.EVENTUAL:
             return 0
         if call.consistency == wire.BOUNDED:
@@ -169,7 +185,7 @@ class Promises:
         self.life = ClusterLife(checkers.applied_log, Floors(world), {})  # the present one
         self.lives = [self.life]
         self._world = world
-        self._calls: list[Call] = []  # whose records they are, one by one
+        self._calls: list[Call] = []  # the call of each record in `history`
         self._refused: list[tuple[bytes, Call]] = []
 
     @property
@@ -206,8 +222,14 @@ class Promises:
         return {**self.life.lineage, len(self.lives) - 1: index}
 
     def lineage(self) -> list[Record] | None:
-        """The history without what a restore has undone: of the present life and, of those it comes from, everything
-        up to where the next one begins. None: a power cut may have taken acknowledged writes from it."""
+        """Return the history without the operations that a restore has undone.
+
+        That is the current life and, of each life that it descends from, everything up to the index where the next
+        begins.
+
+        Returns:
+            The records, or None if a power cut may have lost acknowledged writes of these lives.
+        """
         kept = self.lineage_at(self.life.applied.highest)
         if any(self.lives[life].floors.era for life in kept):
             return None
@@ -220,9 +242,11 @@ class Promises:
         return history
 
     def _may_be_there(self, call: Call) -> bool:
-        """Whether the present life may have executed it, although its answer came from what is undone: a log that was
-        recovered can hold it at another place than the one where it was chosen."""
-        token = next((token for op in call.ops if (token := written(op)) is not None), None)
+        """Return whether the current life may have executed a call whose answer came from an undone part of a log.
+
+        A recovered log can hold the call at another index than the one where it was chosen.
+        """
+        token = _first_written_value(call)
         return token is None or token in self.model.executed
 
     # -- operations ---------------------------------------------------------------------------------------------------
@@ -246,17 +270,27 @@ class Promises:
         return call
 
     def _record(self, call: Call, op: Op) -> Record:
+        """Return a new record of the history for one operation of a call, without an outcome."""
         code = op[0]
         record: Record = {"client": call.caller, "op": NAMES[code], "key": op[1], "call": call.started, "return": None}
         if code == wire.OP_CAS:
-            record["expect"], record["value"] = _text(op[2]), _text(op[3])
+            record["expect"] = _text(op[2])
+            record["value"] = _text(op[3])
         elif code in (wire.OP_PUT, wire.OP_APPEND):
             record["value"] = _text(op[2])
         record["status"] = "unknown"
         return record
 
     def returned(self, call: Call, value: Any) -> None:
-        """`value`: a result (of a pipeline: the list of results, errors in their places), or an exception."""
+        """Record the end of a call, and check its answer.
+
+        Args:
+            call: The call, as `called` or `called_all` returned it.
+            value: The result or an exception. A pipeline's result is a list, with errors in place of failed results.
+
+        Raises:
+            Violation: The answer breaks a guarantee.
+        """
         self.completed += 1
         if isinstance(value, Exception) and (call.program or type(value) not in REFUSALS.values()):
             self._failed(call, value)
@@ -272,13 +306,21 @@ class Promises:
         self._judge(call, values)
 
     def _fill(self, record: Record, op: Op, result: Any) -> None:
-        record["return"], record["status"] = self._world.now, "ok"
-        if isinstance(result, Exception):  # of this operation: it had no effect
-            record["status"] = "fail"
-        elif op[0] != wire.OP_PUT:
-            record["output"] = _text(result) if isinstance(result, bytes) else result
-        else:
+        """Write an operation's outcome into its record."""
+        if isinstance(result, Exception):  # the operation was refused, so it had no effect
+            self._end_record(record, "fail")
+            return
+        self._end_record(record, "ok")
+        if op[0] == wire.OP_PUT:
             record["output"] = None
+        elif isinstance(result, bytes):
+            record["output"] = _text(result)
+        else:
+            record["output"] = result
+
+    def _end_record(self, record: Record, status: str) -> None:
+        record["return"] = self._world.now
+        record["status"] = status
 
     def _record_page(self, call: Call, page: Any) -> None:
         """Record each pair of a linearizable listing as a get."""
@@ -288,11 +330,17 @@ class Promises:
             if key.startswith(UNRECORDED):
                 continue
             record = self._record(call, (wire.OP_GET, key))
-            record["return"], record["status"], record["output"] = self._world.now, "ok", _text(value)
+            self._end_record(record, "ok")
+            record["output"] = _text(value)
             self.history.append(record)
             self._calls.append(call)
 
     def _failed(self, call: Call, error: Exception) -> None:
+        """Record that a call as a whole has failed.
+
+        Raises:
+            Violation: Such a call must never end with this error.
+        """
         if all(op[0] in READS for op in call.ops):
             is_later_page = call.ops[0][0] == wire.OP_SCAN and call.consistency == wire.EVENTUAL
             if not isinstance(error, Timeout | Busy) and not (is_later_page and isinstance(error, ScanLost)):
@@ -300,22 +348,27 @@ class Promises:
             call.status = "fail"
         elif isinstance(error, NoQuorum | Busy):
             call.status = "fail"
-            self._refused += [(token, call) for op in call.ops if (token := written(op)) is not None]
+            self._refused += [(token, call) for token in _written_values(call)]
         elif not isinstance(error, Unknown):
             raise Violation("client", f"{call.ops} ended with {error!r}")
         for record in call.records:
             if call.status == "fail" or record["op"] == "get":  # a get has no effect, whatever became of its frame
-                record["return"], record["status"] = self._world.now, "fail"
+                self._end_record(record, "fail")
 
     # -- judgement ----------------------------------------------------------------------------------------------------
 
     def _judge(self, call: Call, values: list[Any]) -> None:
-        """Check a call against the life in which it began, or a later one that began meanwhile. Raises: Violation."""
+        """Check a call against the life in which it began, or a later one that began meanwhile.
+
+        Raises:
+            Violation: The log of none of these lives explains the answer.
+        """
         place = self._place_reads if all(op[0] in READS for op in call.ops) else self._place_writes
         wrong: Violation | None = None
         for number in range(call.life, len(self.lives)):
             life = self.lives[number]
-            if life.floors.era != (call.era if number == call.life else 0):
+            expected_era = call.era if number == call.life else 0
+            if life.floors.era != expected_era:
                 return  # power cuts have taken what it could be compared with
             try:
                 index = place(life, number, call, values)
@@ -328,11 +381,18 @@ class Promises:
         raise wrong
 
     def _place_writes(self, life: ClusterLife, number: int, call: Call, values: list[Any]) -> Index:
-        """Find the index at which the writes took effect. Raises: Violation."""
-        model, floor = life.model, call.floor if number == call.life else life.floors.first
-        token = next((token for op in call.ops if (token := written(op)) is not None), None)
+        """Return the index at which a call's writes took effect in `life`, whose number is `number`.
+
+        Raises:
+            Violation: The writes are not in the log after the call's floor, or had other results there.
+        """
+        model = life.model
+        floor = call.floor if number == call.life else life.floors.first
+        token = _first_written_value(call)
         if token is None:
-            (op,), (value,) = call.ops, values
+            # An operation without a unique value, such as a delete, is found by its result.
+            (op,) = call.ops
+            (value,) = values
             found = model.answered_between(op, value, floor, life.applied.highest)
             if found is None:
                 raise Violation("lost write", f"{op}, answered {value!r}, is not in the log behind {floor}")
@@ -341,10 +401,12 @@ class Promises:
         execution = model.executed.get(token)
         if execution is None:
             raise Violation("lost write", f"{call.ops} was acknowledged, but is not in the log")
-        ops, results = execution.ops, execution.results
-        if not call.program:
-            place = execution.place
-            ops, results = ops[place : place + 1], results[place : place + 1]
+        ops = execution.ops
+        results = execution.results
+        if not call.program:  # the frame may also hold the operations of other calls
+            own_part = slice(execution.place, execution.place + 1)
+            ops = ops[own_part]
+            results = results[own_part]
         if len(ops) != len(call.ops) or any(list(a) != list(b) for a, b in zip(ops, call.ops, strict=True)):
             raise Violation("pipeline", f"{call.ops} is in the log as {ops}, at {execution.at}")
         if not all(map(is_told_as, results, values)):
@@ -355,12 +417,19 @@ class Promises:
         return execution.at
 
     def _place_reads(self, life: ClusterLife, number: int, call: Call, values: list[Any]) -> Index:
-        """The first index at which all of these could be read. Raises: Violation."""
-        model, high = life.model, life.applied.highest
-        strict = call.consistency != wire.EVENTUAL and number > call.life
-        low = life.floors.first if strict else life.floors.lowest(call)
+        """Return the first index of `life` at which all of a call's reads could give these values.
+
+        Raises:
+            Violation: The consistency level permits no such index.
+        """
+        model = life.model
+        high = life.applied.highest
+        if number > call.life and call.consistency != wire.EVENTUAL:
+            low = life.floors.first
+        else:
+            low = life.floors.lowest(call)
         if isinstance(values[0], NotSupported):
-            return self._place_ignorance(life, call, low)
+            return self._place_not_supported(life, call, low)
         if call.ops[0][0] == wire.OP_LIST:
             index = model.page_since(call.ops[0], values[0], low, high)
         elif call.ops[0][0] == wire.OP_SCAN:
@@ -376,10 +445,11 @@ class Promises:
             life.floors.rise(index)
         return index
 
-    def _place_ignorance(self, life: ClusterLife, call: Call, low: Index) -> Index:
+    def _place_not_supported(self, life: ClusterLife, call: Call, low: Index) -> Index:
         """Check an answer that the operation is not known yet, as from a node that has just joined.
 
-        Raises: Violation if the node had to know it.
+        Raises:
+            Violation: If the node had to know it.
         """
         begun = life.model.since.get(SINCE.get(call.ops[0][0], 1))
         if call.consistency != wire.EVENTUAL and begun is not None and begun <= low:
@@ -397,6 +467,15 @@ class Promises:
                     raise Violation(
                         "refused write", f"{call.ops} was said not to be applied, but was, at {execution.at}"
                     )
+
+
+def _written_values(call: Call) -> list[bytes]:
+    """Return the unique values that a call writes. They identify it in the log."""
+    return [value for value in map(written, call.ops) if value is not None]
+
+
+def _first_written_value(call: Call) -> bytes | None:
+    return next(iter(_written_values(call)), None)
 
 
 def _is_recorded(op: Op) -> bool:

@@ -171,7 +171,11 @@ class Archive:
             self._keep(target, attempt)
 
     def _keep(self, path: Path, attempt: Attempt) -> None:
-        """Keep a backup whose file exists, and so must be complete. Raises: Violation."""
+        """Keep a backup whose file exists, and so must be complete.
+
+        Raises:
+            Violation: A checked invariant does not hold.
+        """
         generation, log = attempt.generation, attempt.generation.checkers.applied_log
         origin = self.open(path, generation)
         index = origin.index
@@ -185,7 +189,11 @@ class Archive:
         self.taken.append(Kept(path, model, self._promises.lineage_at(index), generation))
 
     def open(self, path: Path, generation: Generation) -> SeedState:
-        """Raises: Violation, where it cannot be read."""
+        """Read a completed backup, and return the state from which a restored cluster starts.
+
+        Raises:
+            Violation: The backup cannot be read.
+        """
         try:
             with open_backup(self.disk, path) as backup:
                 return from_backup(backup, generation.spec.settings)
@@ -194,7 +202,11 @@ class Archive:
 
 
 def check_contents(name: str, machine: ClusterMachine, model: KeyValueModel) -> None:
-    """Check the keys, values, revision and ttls against the model. Raises: Violation."""
+    """Check the keys, values, revision and ttls against the model.
+
+    Raises:
+        Violation: A checked invariant does not hold.
+    """
     found = dict(machine.kv.items())
     if found != model.values:
         differ = sorted(key for key in found.keys() | model.values if found.get(key) != model.values.get(key))
@@ -309,7 +321,11 @@ class Restores:
     ) -> tuple[KeyValueModel, Index]:
         """Check that exactly the entries that can be applied in order were applied, once each.
 
-        Returns: the model, and the last index of the old log in it. Raises: Violation.
+        Returns:
+            The model, and the last index of the old log in it.
+
+        Raises:
+            Violation: A checked invariant does not hold.
         """
         log, held = generation.checkers.applied_log, {entry.index: entry for entry in found.entries}
         last = agreed = found.checkpoint.index if found.checkpoint else 0

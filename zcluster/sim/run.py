@@ -172,7 +172,8 @@ class Run:
             self.load = msgspec.structs.replace(self.load, later_share=later.choice((0.1, 0.3, 0.7)))
         self.clients = [self._make_client(number, self._make_work(number)) for number in range(self.load.sessions)]
         self._by_name = {client.identity: client for client in self.clients}
-        self.tenants, self.readers = self._make_tenants(), self._make_readers()
+        self.tenants = self._make_tenants()
+        self.readers = self._make_readers()
         self._connect()
         self.span = case.span or draw.choice((3, 6, 10, 20)) * 1000 * MS
         self.archive, self.restores = self._make_restores()
@@ -195,7 +196,8 @@ class Run:
         timeout = draw.choice((150, 300, 600)) * MS
         durability = draw.choice(("fsync",) * 5 + ("interval:20ms", "interval:200ms", "none"))
         if case.calm:
-            timeout, durability = 600 * MS, "fsync"
+            timeout = 600 * MS
+            durability = "fsync"
         drifts = not case.calm and CLOCK in case.groups and draw.random() < 0.15 and not case.streams
         self.changes = self._members_change(draw)
         if self.changes:
@@ -209,26 +211,38 @@ class Run:
         )
 
     def _uses_later(self, draw: Random) -> bool:
-        """Decide whether clients use later features. Not where clocks drift, because two clocks count each lease."""
-        case, drawn = self.case, draw.random() < 0.5
-        possible = case.workload is None and not case.calm and not self.plan.drifts
-        return possible and bool(case.streams or (drawn if case.later is None else case.later))
+        """Decide whether clients use the features that came after cluster version 1.
+
+        They never do where clocks drift, because two clocks count each lease.
+        """
+        case = self.case
+        drawn = draw.random() < 0.5  # drawn in every case, so that the following draws do not depend on the case
+        if case.workload is not None or case.calm or self.plan.drifts:
+            return False
+        if case.streams:
+            return True
+        if case.later is not None:
+            return case.later
+        return drawn
 
     def _uses_streams(self) -> bool:
         case = self.case
-        drawn = (
-            case.later is None
-            and case.new_machine is finely_sliced_machine
-            and self.world.random("streams").random() < STREAMS_SHARE
-        )
-        return self.uses_later and (drawn if case.streams is None else case.streams)
+        if not self.uses_later:
+            return False
+        if case.streams is not None:
+            return case.streams
+        if case.later is not None or case.new_machine is not finely_sliced_machine:
+            return False
+        return self.world.random("streams").random() < STREAMS_SHARE
 
     def _draw_load(self, draw: Random) -> Load:
         load = draw_load(draw, drifts=self.plan.drifts)
         return CALM if self.case.calm else load
 
     def _draw_schedule(self) -> list[Fault]:
-        case, plan = self.case, self.plan
+        """Draw the run's faults, and return those that `Case.only` keeps."""
+        case = self.case
+        plan = self.plan
         if case.calm:
             return []
         schedule = draw_schedule(
@@ -259,7 +273,7 @@ class Run:
         return draw.random() < share and MEMBERSHIP in groups and not self.case.calm
 
     def _draw_quorum(self, count: int) -> int:
-        """The accept quorum; 0: a majority."""
+        """Return the accept quorum for `count` nodes. 0 stands for a majority."""
         if self.case.engine != PAXOS:
             return 0
         if self.case.accept_quorum is not None:
@@ -274,15 +288,18 @@ class Run:
         draw = self.world.random(f"work {number}")
         if isinstance(self.promises, Promises):
             work = KeyValueWork(self.load, self.promises, number, draw)
-            return StreamWork(work, self.promises, number, draw) if self.uses_streams else work
+            if self.uses_streams:
+                return StreamWork(work, self.promises, number, draw)
+            return work
         assert self.case.workload is not None
         return CustomWork(self.case.workload, self.load.read_share, self.load.levels, draw)
 
     def _make_client(self, number: int, work: Work) -> SimulatedClient:
-        network, cluster = self.generation.network, self.cluster
-        return SimulatedClient(self.world, network, cluster, self.promises, work, number, self.load)
+        network = self.generation.network
+        return SimulatedClient(self.world, network, self.cluster, self.promises, work, number, self.load)
 
     def _make_tenants(self) -> list[Holder]:
+        """Create the users of leases: a tenant for each client, and the contenders for a lock."""
         if not self.uses_later or not isinstance(self.promises, Promises):
             return []
         history_changes = self.generation.spec.settings.history_changes
@@ -299,14 +316,15 @@ class Run:
         return [StreamReader(self.world, client, self.promises) for client in self.clients]
 
     def _connect(self) -> None:
-        """The present cluster with its clients, and with those that still believe in an earlier one."""
+        """Connect the current cluster to all clients, including those of the clusters that it has replaced."""
         cluster = self.cluster
         cluster.loop.on_reply = self._reply
-        cluster.on_up = partial(self._tell, True)
-        cluster.on_down = partial(self._tell, False)
+        cluster.on_up = partial(self._announce_node, True)
+        cluster.on_down = partial(self._announce_node, False)
         self.generation.expose(self.promises, tuple(client.endpoint for client in self.clients))
 
     def _reply(self, to: bytes, replica: int, head: bytes, body: bytes) -> None:
+        """Route a replica's reply to the operator, to the taker of backups, or over the network to a client."""
         if to == OPERATOR:
             self.world.after(0, self.operator.replied, head, body)
         elif to == ARCHIVIST:
@@ -316,30 +334,34 @@ class Run:
             client = self._by_name[to]
             self.generation.network.send(replica, client.endpoint, client.replied, replica, head, body)
 
-    def _tell(self, up: bool, replica: int) -> None:
+    def _announce_node(self, up: bool, replica: int) -> None:
+        """Tell all clients, after a short delay, that a node has come up or gone down."""
         for client in self._by_name.values():
-            self.world.after(5 * MS, client.node_up if up else client.node_down, replica)
+            notify = client.node_up if up else client.node_down
+            self.world.after(5 * MS, notify, replica)
 
     # -- one cluster after the other ----------------------------------------------------------------------------------
 
     def _make_restores(self) -> tuple[Archive | None, Restores | None]:
-        """Only the store is backed up."""
+        """Create the objects that take and restore backups. A run with a user's machine has none."""
         if not isinstance(self.promises, Promises):
             return None, None
         archive = Archive(self.world, self.promises)
         return archive, Restores(
-            self.world, self.promises, archive, lambda: self.generation, self._succeed, weak=self.plan.weak
+            self.world, self.promises, archive, lambda: self.generation, self._replace_cluster, weak=self.plan.weak
         )
 
-    def _succeed(self, successor: Successor) -> None:
+    def _replace_cluster(self, successor: Successor) -> None:
         """Replace the current cluster with another, which gets new clients. The old clients do not know of it yet."""
         assert isinstance(self.promises, Promises)
         self.generation.end()
         self.former.append(self.generation)
         self.world.generation += 1
         draw = self.world.random("plan")
-        spec, case = successor.spec, self.case
-        core_class = case.core_class if spec.settings.engine == case.engine else engine_class(spec.settings.engine)
+        spec = successor.spec
+        core_class = self.case.core_class
+        if spec.settings.engine != self.case.engine:
+            core_class = engine_class(spec.settings.engine)
         self.generation = Generation(self.world, self.plan, spec, core_class, draw, successor.model.copy)
         self.generation.seed(successor.origin)
         self.promises.begin_life(self.checkers, successor.lineage)
@@ -352,7 +374,8 @@ class Run:
         first = len(self._by_name)
         self.clients = [self._make_client(first + i, former.work) for i, former in enumerate(self.clients)]
         self._by_name |= {client.identity: client for client in self.clients}
-        self.tenants, self.readers = self._make_tenants(), self._make_readers()
+        self.tenants = self._make_tenants()
+        self.readers = self._make_readers()
         self._connect()
         for replica in self.cluster.nodes:
             self.world.after(draw.randrange(self.plan.election_timeout), self.cluster.start, replica)
@@ -361,6 +384,7 @@ class Run:
     # -- the phases ---------------------------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
+        """Run all phases, and return the outcome. A violation, or any other exception, becomes part of it."""
         try:
             self._safety()
             self._liveness()
@@ -376,6 +400,7 @@ class Run:
         return self._outcome("", "")
 
     def _safety(self) -> None:
+        """Run the clients under the scheduled faults."""
         for replica in self.cluster.nodes:
             self.cluster.start(replica)
         self._begin_clients()
@@ -391,7 +416,8 @@ class Run:
         for reader in self.readers:
             reader.begin()
         if self.uses_later:  # else it is left to chance whether all nodes are ever upgraded
-            cluster, upgraded_at = self.cluster, self.cluster.options.upgraded_at
+            cluster = self.cluster
+            upgraded_at = cluster.options.upgraded_at
             for number, replica in enumerate(cluster.nodes, 1):
                 self.world.at(upgraded_at + number * 3 * self.plan.election_timeout, cluster.upgrade, replica)
 
@@ -402,6 +428,7 @@ class Run:
             self.restores.do(fault)
 
     def _liveness(self) -> None:
+        """Heal the faults, and check that the cluster recovers and serves every client in time."""
         world = self.world
         for client in self.clients:
             client.stopped = True
@@ -410,8 +437,9 @@ class Run:
         for reader in self.readers:
             reader.stop()
         self.generation.faults.heal()
-        for replica in self.cluster.nodes if self.uses_later else ():
-            self.cluster.upgrade(replica)
+        if self.uses_later:
+            for replica in self.cluster.nodes:
+                self.cluster.upgrade(replica)
         # First every waiting caller gets an answer or gives up. Then new operations must succeed.
         end = world.now + LIVENESS_TIMEOUTS * self.plan.election_timeout
         if not world.run_until(end, self._everything_agrees):
@@ -433,22 +461,31 @@ class Run:
             )
 
     def _settle_streams(self) -> None:
-        """Every record can be read, and every member comes to have exactly the stream segments of its state."""
+        """Check that every record can be read, and that each member ends with exactly the segments of its state."""
         if not self.readers or not isinstance(self.promises, Promises) or self.promises.model.version < wire.VERSION:
             return
-        world, reader = self.world, self.readers[0]
+        world = self.world
+        reader = self.readers[0]
         reader.read_all()
         if not world.run_until(world.now + FILES_WITHIN, lambda: reader.has_read_all):
             raise Violation("liveness", self._what_is_missing("a stream cannot be read to its end"))
         for life in self._member_lives():
             life.files.check(1)  # as `zcluster verify` does
         end = world.now + FILES_WITHIN
-        while untidy := [path for life in self._member_lives() for path in untidy_files(life)]:
+        while untidy := self._untidy_files():
             if world.now >= end:
                 raise Violation("liveness", self._what_is_missing(f"files are not repaired or deleted: {untidy[:3]}"))
             world.run_until(world.now + 500 * MS)
 
+    def _untidy_files(self) -> list[str]:
+        """Return the files that the members have yet to repair or delete."""
+        paths: list[str] = []
+        for life in self._member_lives():
+            paths += untidy_files(life)
+        return paths
+
     def _member_lives(self) -> list[Life]:
+        """Return the running processes of the voters and learners."""
         members = self.operator.members
         return [life for life in self.cluster.lives() if life.node.id in (*members.voters, *members.learners)]
 
@@ -485,17 +522,21 @@ class Run:
         return content and is_nothing_left(model, self.tenants) and self._everything_agrees()
 
     def _what_is_missing(self, text: str) -> str:
+        """Return the detail of a liveness violation: `text`, followed by the state of the nodes."""
         return "; ".join([text, *self.cluster.describe()])
 
     def _judge(self) -> None:
+        """Run the final checks of the replicas' states and of the whole history."""
         for life in self.cluster.lives():
             machine: Any = life.replica.applied.machine
             self.checkers.applied_log.same_state(life.node.id, life.replica.applied.index, machine)
         self.promises.finish()
         if isinstance(self.promises, Promises):
             check_tokens(self.promises.model)
-        history = self.promises.lineage() if self.case.check_history is not None else None
-        if self.case.check_history is not None and history is not None:
+        if self.case.check_history is None:
+            return
+        history = self.promises.lineage()
+        if history is not None:
             wrong = self.case.check_history(history)
             if wrong is not None:
                 raise Violation("linearizable history", wrong)
@@ -527,8 +568,11 @@ def _new_model(case: Case, spec: ClusterSpec) -> FrameModel:
 
 
 def _machines(case: Case) -> Callable[[ClusterSpec], Machine]:
+    """Return the function that creates each replica's state machine."""
     workload = case.workload
-    return case.new_machine if workload is None else lambda spec: workload.machine()
+    if workload is None:
+        return case.new_machine
+    return lambda spec: workload.machine()
 
 
 def run_case(case: Case) -> Outcome:

@@ -57,7 +57,9 @@ class StreamWork:
             return self._other.choose()
         if draw.random() < self._removal_share:
             return Ask((self._removal(),))
-        return Ask((self._transaction() if draw.random() < 0.25 else self._append(),))
+        if draw.random() < 0.25:
+            return Ask((self._transaction(),))
+        return Ask((self._append(),))
 
     def following(self, call: Call, result: Any) -> Ask | None:
         return self._other.following(call, result)
@@ -66,6 +68,7 @@ class StreamWork:
         return (*self._other.last(), Ask((self._append(),)))
 
     def _pick(self) -> tuple[str, ModelStream]:
+        """Draw a stream, and return its name and its current state in the model."""
         name = self._random.choice(NAMES)
         return name, self._promises.model.streams.stream(name)
 
@@ -74,23 +77,32 @@ class StreamWork:
         return b"r%d.%d;" % (self._number, self._serial)
 
     def _append(self) -> Op:
-        draw, (name, stream) = self._random, self._pick()
+        """Draw an append of one or more records. Some have keys, and some expect a certain end of the stream."""
+        draw = self._random
+        name, stream = self._pick()
         count = draw.choice((1, 1, 2, 5))
-        keys = [draw.choice((None, "a", "b")) for _ in range(count)] if draw.random() < 0.3 else None
+        keys = None
+        if draw.random() < 0.3:
+            keys = [draw.choice((None, "a", "b")) for _ in range(count)]
         values = [self._value() + b"." * draw.choice((0, 0, 10, 60)) for _ in range(count)]
-        expect = stream.end + draw.choice((0, 0, 1)) if draw.random() < 0.2 else None
+        expect = None
+        if draw.random() < 0.2:
+            expect = stream.end + draw.choice((0, 0, 1))
         code = ops.APPEND if count == 1 else ops.APPEND_ALL
         return code, name, wire.encode([keys, values]), count, expect, draw.choice((0, 0, stream.id))
 
     def _hold(self) -> Op:
-        draw, (name, stream) = self._random, self._pick()
+        """Draw an operation that sets or releases a consumer group's hold on records."""
+        draw = self._random
+        name, stream = self._pick()
         if draw.random() < 0.2:
             return ops.RELEASE, name, draw.choice("gh")
         return ops.HOLD, name, stream.id, draw.choice("gh"), draw.randrange(2), draw.randint(stream.first, stream.end)
 
     def _removal(self) -> Op:
         """Draw an operation that removes records, at once or later."""
-        draw, (name, stream) = self._random, self._pick()
+        draw = self._random
+        name, stream = self._pick()
         dice = draw.random()
         if dice < 0.45:
             return ops.TRIM, name, draw.randint(stream.first, stream.end + 1), draw.choice((0, stream.id))
@@ -98,18 +110,29 @@ class StreamWork:
             return ops.DELETE, name
         if dice < 0.75:
             return self._hold()
-        max_age_ms, max_bytes = draw.choice((None, 0, 0, 300, 2000)), draw.choice((None, 0, 0, 500, 2000))
+        max_age_ms = draw.choice((None, 0, 0, 300, 2000))
+        max_bytes = draw.choice((None, 0, 0, 500, 2000))
         return ops.CONFIGURE, name, max_age_ms, max_bytes, draw.choice((None, False, True))
 
     def _transaction(self) -> Op:
         """Draw appends together with a put. Often the comparison fails, or a later step undoes the appends."""
-        draw, key = self._random, f"{PASSING}0"
-        comparisons = [(key, self._promises.revision(key))] if draw.random() < 0.4 else []
-        steps = [self._append() if draw.random() < 0.8 else self._hold() for _ in range(draw.randint(1, 3))]
+        draw = self._random
+        key = f"{PASSING}0"
+        comparisons = []
+        if draw.random() < 0.4:
+            comparisons.append((key, self._promises.revision(key)))
+        steps = []
+        for _ in range(draw.randint(1, 3)):
+            if draw.random() < 0.8:
+                steps.append(self._append())
+            else:
+                steps.append(self._hold())
         steps.append((wire.OP_PUT, key, self._value()))
         if draw.random() < 0.2:
             steps.append((wire.OP_INCREMENT, key, 1))
-        otherwise = [self._append()] if draw.random() < 0.3 else []
+        otherwise = []
+        if draw.random() < 0.3:
+            otherwise.append(self._append())
         return wire.OP_TRANSACT, wire.encode((comparisons, steps, otherwise))
 
 
@@ -122,7 +145,7 @@ class Read(NamedTuple):
 
 
 class StreamReader:
-    """See above. It lives on the session of one client.
+    """Reads streams through one client's session, and checks each answer against the model.
 
     Attributes:
         records_read: How many records it has been given and has checked.
@@ -163,6 +186,7 @@ class StreamReader:
             self._ask(Fetch(self._unread[-1], 0, None, None, 0))
 
     def _jump(self) -> None:
+        """Start reading at a random stream, and at a random offset or time."""
         draw = self._random
         name = draw.choice(NAMES)
         stream = self._life.model.streams.stream(name)
@@ -183,6 +207,7 @@ class StreamReader:
         self._client.tell_session(self._question.ask)
 
     def _take(self, read: Read, answer: Any) -> None:
+        """Handle the answer to a fetch. A cluster that does not support streams yet is asked again later."""
         if isinstance(answer, NotSupported) and self._unread is None:
             self._world.after(300 * MS, self._jump)
         elif isinstance(answer, Exception):
@@ -191,7 +216,18 @@ class StreamReader:
             self._judge(read, msgspec.convert(answer, Fetched), self._life.applied.highest)
 
     def _judge(self, read: Read, page: Fetched, applied_on_arrival: Index) -> None:
-        life, records = self._life, _records_of(page)
+        """Check a page against the model, and continue reading.
+
+        Args:
+            read: The fetch that was answered.
+            page: Its answer.
+            applied_on_arrival: The highest index that the model had applied when the answer arrived.
+
+        Raises:
+            Violation: No permitted state of the stream explains the page.
+        """
+        life = self._life
+        records = _records_of(page)
         if read.era != life.floors.era or life is not self._promises.life:
             self._jump()  # the log that could explain the answer is gone
             return
@@ -215,22 +251,31 @@ class StreamReader:
         A follower of a known stream may be shown an earlier state. But it is refused only for a reason that still held
         when it asked.
         """
-        fetch, between = read.fetch, self._life.model.streams.between
+        fetch = read.fetch
+        between = self._life.model.streams.between
         may_lag = fetch.wait_ms and fetch.stream_id
         if page.start is None and may_lag:
             may_lag = any(
                 _start(stream, fetch, stream.first_max) is None for _, stream in between(fetch.name, read.floor)
             )
-        states = between(fetch.name, 0 if may_lag else read.floor)
-        return next((index for index, stream in states if _explains(stream, fetch, page, records)), None)
+        oldest_index = 0 if may_lag else read.floor
+        for index, stream in between(fetch.name, oldest_index):
+            if _explains(stream, fetch, page, records):
+                return index
+        return None
 
     def _continue(self, fetch: Fetch, page: Fetched, count: int) -> None:
+        """Read on after a page of `count` records. Before the final pass, sometimes jump elsewhere instead."""
         draw = self._random
         offset = None if page.start is None else page.start + count
         if self._unread is None:
             following = Fetch(fetch.name, page.stream_id, offset, None, draw.choice((0, 300, 2000)))
             goes_on = offset is not None and draw.random() < 0.85
-            self._world.after(draw.choice(PAUSES_MS) * MS, partial(self._read_on, following) if goes_on else self._jump)
+            pause = draw.choice(PAUSES_MS) * MS
+            if goes_on:
+                self._world.after(pause, self._read_on, following)
+            else:
+                self._world.after(pause, self._jump)
         elif offset != page.end:
             self._ask(Fetch(fetch.name, 0, offset, None, 0))
         else:
@@ -239,7 +284,11 @@ class StreamReader:
 
 
 def _records_of(page: Fetched) -> list[ModelRecord]:
-    """Decode an answer as a client does. Raises: Violation."""
+    """Decode an answer as a client does.
+
+    Raises:
+        Violation: The offsets of the records are not consecutive.
+    """
     if page.start is None:
         return []
     records = decode_records(page.index, page.payloads, page.start)
@@ -254,13 +303,20 @@ def _explains(stream: ModelStream, fetch: Fetch, page: Fetched, records: list[Mo
     if (page.stream_id, page.end) != (stream.id, stream.end) or not stream.first <= page.first <= stream.first_max:
         return False
     start = _start(stream, fetch, page.first)
-    expected = () if start is None else stream.records[start : start + max(len(records), 1)]
+    if start is None:
+        return page.start is None and not records
+    expected = stream.records[start : start + max(len(records), 1)]  # at least one record, if there is one
     return page.start == start and tuple(records) == expected
 
 
 def _start(stream: ModelStream, fetch: Fetch, first: int) -> int | None:
     """Return the offset at which a fetch starts in a stream that begins at `first`, or None if it must be refused."""
-    start = first if fetch.offset is None else fetch.offset
-    if fetch.offset is None and fetch.time_ms is not None:
+    if fetch.offset is not None:
+        start = fetch.offset
+    elif fetch.time_ms is not None:
         start = bisect_left(stream.records, fetch.time_ms, key=attrgetter("time_ms"))
-    return start if fetch.stream_id in (0, stream.id) and first <= start <= stream.end else None
+    else:
+        start = first
+    if fetch.stream_id in (0, stream.id) and first <= start <= stream.end:
+        return start
+    return None

@@ -89,7 +89,11 @@ class SimulatedWatch(Reader):
             self._ask()
 
     def changes(self, answer: Any) -> list[Change]:
-        """Raises: the answer's error."""
+        """Return the changes that an answer of the watch reports.
+
+        Raises:
+            Exception: The error that the answer carries.
+        """
         return list(self._changes) if self._open(answer) else []
 
 
@@ -145,7 +149,11 @@ class Holder(ABC):
         self.lease = None
 
     def check(self) -> None:
-        """Raises: Violation if the holder believes in a lease that has ended."""
+        """Compare the holder's view of its lease with the model.
+
+        Raises:
+            Violation: The holder believes in a lease that has ended.
+        """
         if self._era != self._promises.floors.era:
             self._era = self._promises.floors.era
             self._forget()
@@ -174,7 +182,11 @@ class Holder(ABC):
         """Request a lease and use it. `_leave_lease` must follow later, whatever the outcome."""
 
     def _hold(self, lease: SimulatedLease, asked_at: Nanoseconds) -> SimulatedLease:
-        """Start to hold a granted lease. Raises: Timeout if it has expired already."""
+        """Start to hold a granted lease.
+
+        Raises:
+            Timeout: If it has expired already.
+        """
         lease.granted(asked_at)
         self.lease = lease
         lease.on_lost(self._count_loss)
