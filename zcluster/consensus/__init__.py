@@ -1,8 +1,9 @@
 """Consensus: one log that every replica agrees on. This is the manual for the code that drives a core.
 
-Purpose: decide the order of entries, who leads, who belongs, and when a read is linearizable. Not its purpose: what
-entries mean, where bytes are kept, how messages travel. A core is *pure*: it has no clock, disk, socket, thread or
-randomness of its own. The same object runs in a replica process and in the deterministic simulator.
+A *core* is one replica's part in the protocol: a `Raft` or a `Paxos` object. The cores decide the order of entries, the
+leader, the members, and when a read is linearizable. They do not know what entries mean, where bytes are stored or how
+messages travel: that is the job of the *driver*, the code that calls a core. A core has no clock, disk, socket, thread
+or randomness of its own, so the same object runs in a replica process and in the deterministic simulator.
 
     inputs (each with `now`)                        output
     ------------------------                        ------
@@ -67,7 +68,8 @@ A driver that has enough to apply says `ready(may_apply=False)`, so a backlog wa
 leader judges its lease and its majority by the current time.
 
 **Incarnations.** Each start of a replica is a new one, with a higher number. Messages of older ones are dropped, and so
-are those of incarnations that have provably exited (`peer_lost`). The leader knows nothing of a new one's log.
+are those of incarnations that have provably exited (`peer_lost`). The leader knows nothing of a new one's log. A
+*certificate* in a vote request names the leader's incarnation that has exited, for the receiver to verify.
 
 **Elections.** Timeouts are drawn from [1, 1.5) election timeouts; a pre-vote asks first; a replica that hears from a
 leader refuses all other candidates for one election timeout. Proof of the leader's death voids that, and the survivors
@@ -102,10 +104,18 @@ truncation; an entry may be handed out under different epochs by different repli
 may be asked for by a replica that does not lead. `paxos` says why it is safe; `synod` is the protocol of one slot, on
 one page.
 
-Files, in reading order: `api` the contract. `raft`, `paxos` the engines: roles and handlers; `core` what both share.
-`leader` what one leadership keeps track of, `proposer` what Paxos adds to it, phase 1 included. `election`, `reads`,
-`membership`, `log`, `slots` (a log with holes), `loads`: values without a protocol of their own. `quorum` arithmetic;
-`validate` which messages make sense; `invariants` what must always hold. `synod`: single-decree Paxos, for readers.
+The files, in reading order:
+
+    api                 the contract between a core and its driver
+    raft, paxos         the engines: their roles and message handlers
+    core                the code that both engines share
+    leader, proposer    the state of one leadership, and what Paxos adds to it, including phase 1
+    election, reads, membership, log, slots, loads
+                        data structures without a protocol of their own; `slots` is a log with holes
+    quorum              the arithmetic of quorums and ballots
+    validate            checks that a received message makes sense
+    invariants          the conditions that must always hold
+    synod               single-decree Paxos, as an introduction
 """
 
 from __future__ import annotations
@@ -122,7 +132,7 @@ if TYPE_CHECKING:
 
 
 def engine_class(name: str) -> EngineClass:
-    """The core of the engine that a cluster's settings name. Only that one is imported, so that replicas start fast."""
+    """Return the core class of the named engine. Only that engine is imported, so that replicas start fast."""
     if name == PAXOS:
         from zcluster.consensus.paxos import Paxos
 

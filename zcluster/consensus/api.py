@@ -342,16 +342,28 @@ class Consensus(Protocol):
 
     def propose(self, data: bytes, now: Nanoseconds) -> tuple[Index, Term]:
         """Append one KIND_FRAMES entry. Returns its position; it may still be overwritten by another leader.
-        Raises: NotLeader; Busy above `uncommitted_bytes_max` or while leadership is being transferred."""
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: More than `uncommitted_bytes_max` is waiting, or leadership is being transferred.
+        """
 
     def propose_config(self, change: ConfigChange, now: Nanoseconds) -> Index:
-        """One membership change. Raises: NotLeader; Busy (another change is uncommitted, no current-term commit yet,
-        the learner has not caught up, or no majority of the voters that there would be answers); InvalidInput
-        (unknown replica, already so, last voter)."""
+        """One membership change.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: Another change is uncommitted, no current-term commit yet, the learner has not caught up, or no
+                majority of the voters that there would be answers.
+            InvalidInput: Unknown replica, already so, last voter.
+        """
 
     def read_barrier(self, token: int, now: Nanoseconds, *, lease: bool = False) -> None:
         """Ask for a linearizable read index; the answer comes in `Ready.reads` or `Ready.reads_failed`. With `lease`
-        a valid leader lease answers at once; without a valid one the quorum round is used. Raises: NotLeader."""
+        a valid leader lease answers at once; without a valid one the quorum round is used.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+        """
 
     def bounded_index(self, now: Nanoseconds, bound: Nanoseconds) -> Index | None:
         """Index to have applied before serving a read at most `bound` stale, or None if this replica cannot say."""
@@ -371,7 +383,11 @@ class Consensus(Protocol):
 
     def transfer_leadership(self, to: ReplicaId, now: Nanoseconds) -> None:
         """Hand over to `to` (0: the most up-to-date voter). Aborted after one election timeout.
-        Raises: NotLeader; InvalidInput (not a voter, or alone)."""
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            InvalidInput: Not a voter, or alone.
+        """
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         """Death certificate: that incarnation's process has provably exited."""

@@ -357,10 +357,13 @@ class Leadership:
         return self._log.last_index
 
     def check_room(self, size_bytes: int, commit_index: Index) -> None:
-        """Raises: Busy while too much of the log is not yet durable on a majority or on the leader.
+        """Check that the leader has room in memory for another entry.
 
         Followers can commit without the leader's disk, but the leader keeps entries in memory until it has written
         them.
+
+        Raises:
+            Busy: Too much of the log is not yet durable on a majority or on the leader.
         """
         durable = min(commit_index, self._unstable.durable_index)
         waiting = self._log.bytes_after(max(durable, self._log.base_index))
@@ -408,7 +411,11 @@ class Leadership:
     # -- members ------------------------------------------------------------------------------------------------------
 
     def check_change(self, change: ConfigChange, after: Configuration, peers: Peers, now: Nanoseconds) -> None:
-        """Raises: Busy while the change would stop the service."""
+        """Check that a membership change is safe now.
+
+        Raises:
+            Busy: The change would stop the service.
+        """
         within = self._settings.election_timeout
         if change.action == PROMOTE and (learner := self.progress.get(change.replica)) is not None:
             check_caught_up(change.replica, learner, self._log, heard=learner.is_heard(now, within))
@@ -663,7 +670,11 @@ class Leadership:
     # -- handing over -------------------------------------------------------------------------------------------------
 
     def check_stays(self) -> None:
-        """Raises: Busy while leadership is being transferred."""
+        """Check that this replica intends to remain the leader.
+
+        Raises:
+            Busy: Leadership is being transferred.
+        """
         if self.transfer_to:
             raise Busy(
                 f"leadership is being handed to replica {self.transfer_to}; retry there",
@@ -704,12 +715,19 @@ class Leadership:
 
 
 def check_enough_answer(voters: Collection[ReplicaId], silent: Sequence[ReplicaId], needed: int) -> None:
-    """Raises: Busy unless `needed` (to commit) of the `voters` after the change answer. `silent`: those not heard
-    within an election timeout, or known to have died since.
+    """Check that enough voters answer to commit after a membership change.
 
     With flexible quorums more may be needed to elect a leader. One change never makes that impossible: the prepare
     quorum grows by one with a new voter, which answers, and shrinks by one with a removed one. Where an election is
     impossible already, dead voters can be removed until it is possible again.
+
+    Args:
+        voters: The voters after the change.
+        silent: Those not heard within an election timeout, or known to have died since.
+        needed: The size of the quorum that commits.
+
+    Raises:
+        Busy: Fewer than `needed` voters answer.
     """
     if len(voters) - len(silent) < needed:
         all_of_them, missing = (", ".join(f"replica {voter}" for voter in each) for each in (voters, silent))
@@ -723,9 +741,12 @@ def check_enough_answer(voters: Collection[ReplicaId], silent: Sequence[ReplicaI
 def check_enough_vote(
     voters: Collection[ReplicaId], silent: Sequence[ReplicaId], damaged: Sequence[ReplicaId], needed: int
 ) -> None:
-    """Raises: Busy if the change makes a voter in repair mode indispensable.
+    """Check that a membership change does not make a voter in repair mode indispensable.
 
     Such a voter has no vote until a leader has repaired it. If this leader died first, no leader could ever be elected.
+
+    Raises:
+        Busy: Without the `damaged` voters, fewer than `needed` could vote.
     """
     if damaged and len(voters) - len(silent) - len(damaged) < needed:
         raise Busy(
@@ -736,7 +757,11 @@ def check_enough_vote(
 
 
 def check_caught_up(replica: ReplicaId, learner: Progress, log: Log, *, heard: bool) -> None:
-    """Raises: Busy unless the learner has caught up, and may be promoted (thesis §4.2.1)."""
+    """Check that a learner may be promoted (thesis §4.2.1).
+
+    Raises:
+        Busy: The learner has not caught up.
+    """
     if learner.repair:
         raise Busy(f"replica {replica} repairs itself; retry", code="repairing", replicas=[replica])
     if learner.state == SNAPSHOT:

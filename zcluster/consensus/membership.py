@@ -25,14 +25,22 @@ def encode(configuration: Configuration) -> bytes:
 
 
 def decode(entry: Entry) -> Configuration:
-    """The configuration that a KIND_CONFIG entry sets. Raises: ValueError when it is none."""
+    """The configuration that a KIND_CONFIG entry sets.
+
+    Raises:
+        ValueError: Raised when it is none.
+    """
     decoded = _decoder.decode(entry.data)
     check(decoded)
     return Configuration(decoded.voters, decoded.learners, entry.index, decoded.accept_quorum)
 
 
 def check(configuration: Configuration) -> None:
-    """Raises: ValueError unless both tuples are sorted, disjoint and hold valid ids, and the quorum is a number."""
+    """Check that a configuration is well formed.
+
+    Raises:
+        ValueError: The voters and learners are not sorted, disjoint, valid ids, or the accept quorum is out of range.
+    """
     everyone = (*configuration.voters, *configuration.learners)
     if (
         len(set(everyone)) != len(everyone)
@@ -47,7 +55,8 @@ def check(configuration: Configuration) -> None:
 def changed(now: Configuration, change: ConfigChange, index: Index) -> Configuration:
     """`now` after `change`, set by the entry at `index`; the accept quorum stays what it was.
 
-    Raises: InvalidInput where the change makes no sense.
+    Raises:
+        InvalidInput: Raised where the change makes no sense.
     """
     voters, learners, replica = set(now.voters), set(now.learners), change.replica
     if not 1 <= replica <= REPLICA_ID_MAX:
@@ -123,7 +132,11 @@ class Membership:
 
 
 def configurations_in(entries: Sequence[Entry]) -> list[Configuration]:
-    """All configurations that `entries` set. Raises: ValueError where one cannot be read."""
+    """All configurations that `entries` set.
+
+    Raises:
+        ValueError: Raised where one cannot be read.
+    """
     return [decode(entry) for entry in entries if entry.kind == KIND_CONFIG]
 
 

@@ -195,7 +195,12 @@ class Paxos(Core):
             self._maybe_lead(phase1)
 
     def _check_open(self) -> Proposer:
-        """Return this replica's phase 2. Raises: NotLeader; Busy unless it is open for new values."""
+        """Return this replica's phase 2.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: Raised unless it is open for new values.
+        """
         self._check_leader().check_stays()
         proposer = self.leadership
         assert proposer is not None

@@ -34,7 +34,7 @@ LOST: Final = "lost"
 
 
 def majority(voters: int) -> int:
-    """Smallest number of voters that any two majorities must share a member of.
+    """Return the smallest number of voters that is more than half of them.
 
     >>> [majority(n) for n in (1, 2, 3, 4, 5)]
     [1, 2, 2, 3, 3]
@@ -43,7 +43,7 @@ def majority(voters: int) -> int:
 
 
 def reached_by_majority(values: Iterable[int]) -> int:
-    """Highest value that a majority has reached; one value a voter. 0 without voters.
+    """Return the highest value that a majority has reached, given one value per voter, or 0 without voters.
 
     Serves indices (what is stored), round numbers (what is confirmed) and times (who was heard) alike.
 
@@ -51,23 +51,27 @@ def reached_by_majority(values: Iterable[int]) -> int:
     (5, 1, 4)
     """
     ordered = sorted(values)
-    return ordered[(len(ordered) - 1) // 2] if ordered else 0
+    if not ordered:
+        return 0
+    return ordered[(len(ordered) - 1) // 2]
 
 
 def reached_by(values: Iterable[int], needed: int) -> int:
-    """Highest value that `needed` voters have reached; 0 where there are not so many.
+    """Return the highest value that `needed` voters have reached, or 0 if there are fewer voters.
 
     >>> reached_by([7, 3, 5], 2), reached_by([7, 3, 5], 3), reached_by([7], 2)
     (5, 3, 0)
     """
     ordered = sorted(values, reverse=True)
-    return ordered[needed - 1] if needed <= len(ordered) else 0
+    if needed > len(ordered):
+        return 0
+    return ordered[needed - 1]
 
 
 def vote_result(
     votes: Mapping[ReplicaId, bool], voters: Collection[ReplicaId], *, everyone: bool = False, quorum: int = 0
 ) -> str:
-    """WON, LOST or PENDING. Votes of replicas that are not voters do not count.
+    """Return WON, LOST or PENDING. Votes of replicas that are not voters do not count.
 
     Args:
         everyone: a single refusal loses, and only a grant by every voter wins.
@@ -76,28 +80,36 @@ def vote_result(
     >>> vote_result({1: True, 2: True}, (1, 2, 3)), vote_result({1: True, 2: True}, (1, 2, 3), everyone=True)
     ('won', 'pending')
     """
-    needed = len(voters) if everyone else quorum or majority(len(voters))
+    needed = quorum or majority(len(voters))
+    if everyone:
+        needed = len(voters)
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     refused = sum(1 for voter in voters if votes.get(voter) is False)
     if not voters or refused > len(voters) - needed:
         return LOST
-    return WON if granted >= needed else PENDING
+    if granted >= needed:
+        return WON
+    return PENDING
 
 
 def accept_quorum_size(voters: int, setting: int) -> int:
     """Return how many acceptances choose a value (phase 2): `setting`, at most all voters, or a majority for 0."""
-    return min(setting, voters) if setting else majority(voters)
+    if not setting:
+        return majority(voters)
+    return min(setting, voters)
 
 
 def prepare_quorum_size(voters: int, setting: int) -> int:
-    """How many promises phase 1 needs: any so many acceptors share one with any accept quorum (flexible quorums).
+    """Return how many promises phase 1 needs, so that they overlap with every accept quorum.
 
     Leases and read barriers are confirmed by accept quorums, so they share an acceptor with every phase 1 as well.
 
     >>> [(accept_quorum_size(5, s), prepare_quorum_size(5, s)) for s in (0, 1, 2, 4, 9)]
     [(3, 3), (1, 5), (2, 4), (4, 2), (5, 1)]
     """
-    return voters - accept_quorum_size(voters, setting) + 1 if setting else majority(voters)
+    if not setting:
+        return majority(voters)
+    return voters - accept_quorum_size(voters, setting) + 1
 
 
 def service_quorum_size(voters: int, setting: int) -> int:
@@ -106,7 +118,8 @@ def service_quorum_size(voters: int, setting: int) -> int:
 
 
 def make_ballot(number: int, proposer: ReplicaId) -> Term:
-    """
+    """Pack a round number and a proposer's id into a ballot.
+
     >>> make_ballot(3, 2) > make_ballot(2, 7), ballot_text(make_ballot(3, 2))
     (True, '3.2')
     """

@@ -7,7 +7,11 @@
          ^                 TimeoutNow skips the pre-vote ------->   |                 |
          +--- hears a leader, a higher term, or lost touch with the majority <--------+
 
-What it shares with Paxos is in `core`, a leader's state in `leader`. How to drive it: the package's manual.
+The code that Raft shares with Paxos is in `core`, and a leader's state is in `leader`. The package's docstring explains
+how to drive a core. `Core.step` calls the `_handle_*` methods through `Raft.handlers`, at the end of this file.
+
+A replica is *loyal* while it has promised a leader not to vote for another. It is *suspect* if a power cut may have
+cost it acknowledged entries; see `election`.
 
 Does not live here: clocks, disks, sockets, encoding (but for configuration entries).
 Threads: none; the caller owns the object.
@@ -76,6 +80,12 @@ class Raft(Core):
     # -- inputs -------------------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes, now: Nanoseconds) -> tuple[Index, Term]:
+        """Append a command to the leader's log, and return its index and term.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: The leader is handing over, or too much is uncommitted.
+        """
         self._observe(now)
         leadership = self._check_leader()
         leadership.check_stays()
@@ -86,6 +96,13 @@ class Raft(Core):
         return index, self.term
 
     def propose_config(self, change: ConfigChange, now: Nanoseconds) -> Index:
+        """Append a membership change to the leader's log, and return its index. It is in force at once.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: The change is not safe yet.
+            InvalidInput: The change does not fit the current members.
+        """
         self._observe(now)
         leadership = self._check_leader()
         leadership.check_stays()
@@ -103,6 +120,7 @@ class Raft(Core):
         return index
 
     def persisted(self, seq: int, now: Nanoseconds) -> None:
+        """Note that all writes up to `seq` are durable. A leader may now commit, and a candidate count its own vote."""
         self._observe(now)
         self.unstable.persisted(seq)
         if self.leadership is not None:
@@ -113,8 +131,10 @@ class Raft(Core):
                 self._count_vote(self.id, True, self._is_suspect())
 
     def _may_stand(self) -> bool:
-        """A voter may campaign, and so may a replica whose removal is not committed: only its log may win (thesis
-        §4.2.2).
+        """Return whether this replica may campaign.
+
+        A voter may. So may a replica whose removal is not committed, because its log may be the only one that can win
+        (thesis §4.2.2).
         """
         current = self.membership.current
         if self.id in current.voters:
@@ -146,10 +166,11 @@ class Raft(Core):
         self._count_vote(self.id, True, self._is_suspect())
 
     def _stand_at_once(self) -> None:
+        """Campaign without a pre-vote, because the leader has sent TimeoutNow."""
         self._become_candidate(transfer=True)
 
     def _become_candidate(self, *, transfer: bool = False) -> None:
-        """The requests leave, and the own vote counts, once term and vote are on disk."""
+        """Start an election. The requests leave, and the own vote counts, once term and vote are on disk."""
         assert self._may_stand() and not self.repair
         self._set_hard_state(self.term + 1, self.id)
         self.role = CANDIDATE
@@ -163,6 +184,7 @@ class Raft(Core):
         self._broadcast(self._outbox.after_persist, request)
 
     def _count_vote(self, voter: ReplicaId, granted: bool, suspect: bool) -> None:
+        """Count a vote or a pre-vote, and change the role if that decides the election."""
         self.votes.count(voter, granted, suspect)
         result = self.votes.result(self.membership.current.voters)
         if result == quorum.LOST:
@@ -174,6 +196,7 @@ class Raft(Core):
             self._become_leader()
 
     def _become_leader(self) -> None:
+        """Take the lead, and append the empty entry whose commit also commits the earlier terms (§8)."""
         self.role = LEADER
         self.is_leader = True
         self.leader = self.id
@@ -189,27 +212,31 @@ class Raft(Core):
         self.commit_index = max(self.commit_index, index)
 
     def _refuse(self, sender: ReplicaId) -> None:
+        """Answer a message of an outdated leader with the current term, so that it steps down."""
         self._outbox.after_persist.append((sender, AppendReply(self.term, False, 0, repair=self.repair)))
 
     # -- elections ----------------------------------------------------------------------------------------------------
 
     def _is_up_to_date(self, message: PreVoteRequest | VoteRequest) -> bool:
-        """The election restriction (§5.4.1)."""
+        """Return whether the candidate's log is at least as up to date as this one (§5.4.1)."""
         return (message.last_term, message.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _handle_pre_vote_request(self, sender: ReplicaId, message: PreVoteRequest) -> None:
+        """Tell the sender whether it would get this replica's vote. The term and the vote do not change."""
         granted = message.term > self.term and not self.repair and not self._is_loyal() and self._is_up_to_date(message)
         if granted and self.election_timer.hurried:
             self._yield_to(sender, message)
         suspect = granted and message.last_term <= self.suspect_after
-        self._outbox.messages.append((sender, PreVoteReply(message.term if granted else self.term, granted, suspect)))
+        reply_term = message.term if granted else self.term
+        self._outbox.messages.append((sender, PreVoteReply(reply_term, granted, suspect)))
 
     def _yield_to(self, sender: ReplicaId, message: PreVoteRequest) -> None:
         """Let a better candidate go first: two survivors with the same certificate would split the votes."""
         mine = (self.log.last_term, self.log.last_index, -self.id)
         better = (message.last_term, message.last_index, -sender) > mine
         if self.role != CANDIDATE and better and self.election_timer.yields_to(sender):
-            self.role, self.votes = FOLLOWER, Votes()
+            self.role = FOLLOWER
+            self.votes = Votes()
             self.election_at = max(self.election_at, self.now + self.election_timer.yield_delay())
 
     def _handle_pre_vote_reply(self, sender: ReplicaId, message: PreVoteReply) -> None:
@@ -219,6 +246,7 @@ class Raft(Core):
             self._count_vote(sender, message.granted, message.suspect)
 
     def _handle_vote_request(self, sender: ReplicaId, message: VoteRequest) -> None:
+        """Grant at most one vote in a term (§5.2). The reply waits until the vote is on disk."""
         # A transfer overrides the promise: that leader has ended its own lease, and older leases ended before.
         loyal = self._is_loyal() and not message.transfer
         if message.term > self.term:
@@ -251,9 +279,12 @@ class Raft(Core):
     # -- the log: follower's side -------------------------------------------------------------------------------------
 
     def _handle_append_request(self, sender: ReplicaId, message: AppendRequest) -> None:
+        """Store the leader's entries if the log matches at `prev_index`, and reject them otherwise (§5.3)."""
         if not self._follow(sender, message.term):
             return
-        prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
+        prev_index = message.prev_index
+        prev_term = message.prev_term
+        entries = message.entries
         log = self.log
         if prev_index < self.commit_index:
             # Committed entries agree already (and may no longer be in memory): continue behind them.
@@ -272,7 +303,11 @@ class Raft(Core):
         self._outbox.acknowledge(sender, self.term, match_index, self.repair)
 
     def _store(self, entries: tuple[Entry, ...]) -> bool:
-        """Append `entries`, truncating what conflicts with them. False: they cannot come from an honest leader."""
+        """Append `entries`, and truncate the entries that conflict with them.
+
+        Returns:
+            False, without a change, if the entries cannot come from a correct leader.
+        """
         last_kept = entries[0].index - 1
         if last_kept < self.commit_index:
             return False
@@ -292,7 +327,7 @@ class Raft(Core):
         return True
 
     def _reject(self, sender: ReplicaId, prev_index: Index, prev_term: Term) -> None:
-        """Tell the leader where the logs may agree; committed entries do (§5.3)."""
+        """Refuse an append, with a hint of where the logs may agree. Committed entries always agree (§5.3)."""
         committed = (self.commit_index, self.log.term(self.commit_index) or 0)
         index, term = max(self.log.last_at_or_below(prev_index, prev_term), committed)
         reply = AppendReply(self.term, False, 0, prev_index, term, index, self.repair)
@@ -321,6 +356,7 @@ class Raft(Core):
     # -- leading ------------------------------------------------------------------------------------------------------
 
     def _handle_append_reply(self, sender: ReplicaId, message: AppendReply) -> None:
+        """Update a follower's progress, which may commit entries or complete a leadership transfer."""
         leadership = self._answered(sender, message.term)
         if leadership is None:
             return
