@@ -109,8 +109,14 @@ def write_backup(
         manifest: size and digest are filled in here, from what has arrived in the file.
         force: replace a file that is there already.
         read_file: reads the files that the checkpoint names.
-    Returns: the manifest as written.
-    Raises: Conflict (there is a file), InvalidInput (cannot be written there), StorageError.
+
+    Returns:
+        The manifest as written.
+
+    Raises:
+        Conflict: There is a file.
+        InvalidInput: Cannot be written there.
+        StorageError: Stored data cannot be read or written.
     """
     temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
     lock = None
@@ -161,8 +167,13 @@ def stream_backup(
 
     Args:
         write: takes all that it is given, or raises OSError.
-    Returns: the manifest as written.
-    Raises: StorageError, Corrupt: then what has left is no backup, and `open_backup` refuses it.
+
+    Returns:
+        The manifest as written.
+
+    Raises:
+        StorageError: Reading or writing failed. The output so far is no backup, and `open_backup` refuses it.
+        Corrupt: The data to back up is damaged. The same holds for the output.
     """
     for _ in _gently(checkpoint.chunks()):
         pass
@@ -340,7 +351,11 @@ class Backup:
         return _reader(self._disk, self._checkpoint.path, self._starts[file])
 
     def check_files(self, progress: Progress) -> None:
-        """Read the files behind the checkpoint. Raises: DamagedBackup."""
+        """Read the files behind the checkpoint.
+
+        Raises:
+            DamagedBackup: The backup is truncated, modified, or not a backup.
+        """
         path, done = self._checkpoint.path, self.manifest.size_bytes
         for file, start in self._starts.items():
             if _checksum(steps(file, self.read_file(file))) != file.checksum:
@@ -349,7 +364,11 @@ class Backup:
             progress(done, self.manifest.body_bytes)
 
     def chunks(self) -> Iterator[bytes]:
-        """Raises: DamagedBackup if the file has changed since."""
+        """Yield the chunks of the backup's checkpoint.
+
+        Raises:
+            DamagedBackup: The file has changed since it was opened.
+        """
         try:
             yield from self._checkpoint.chunks()
         except Corrupt as damage:
@@ -360,7 +379,11 @@ class Backup:
 def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: None) -> Iterator[Backup]:
     """Check the whole file, then yield it.
 
-    Raises: DamagedBackup, FormatTooNew, InvalidInput (there is no such file), StorageError.
+    Raises:
+        DamagedBackup: The backup is truncated, modified, or not a backup.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        InvalidInput: There is no such file.
+        StorageError: Stored data cannot be read or written.
     """
     try:
         handle = disk.open(path)
@@ -398,7 +421,11 @@ def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path, progress: Progre
 
     Args:
         name: of the stream, for messages.
-    Raises: DamagedBackup, FormatTooNew, OSError. `open_backup` finds all further damage in the copy.
+
+    Raises:
+        DamagedBackup: The stream is no intact backup. `open_backup` finds all further damage in the copy.
+        FormatTooNew: A newer version of zcluster wrote the backup.
+        OSError: Reading the stream or writing the copy failed.
     """
 
     def take(size: int, offset: int = 0) -> bytes:

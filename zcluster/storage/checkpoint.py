@@ -273,14 +273,26 @@ def set_aside(disk: Disk, path: Path) -> Path:
 
 
 def read_checkpoint(disk: Disk, path: Path) -> Iterator[bytes]:
-    """The chunks as they were written. Raises: Corrupt (possibly after some chunks), FormatTooNew, StorageError."""
+    """The chunks as they were written.
+
+    Raises:
+        Corrupt: Possibly after some chunks.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        StorageError: Stored data cannot be read or written.
+    """
     with CheckpointReader(disk, path) as reader:
         yield from reader.chunks()
 
 
 def verify(disk: Disk, path: Path, cluster_id: str | None = None) -> SnapshotMeta:
-    """Read the whole file, return its meta. Raises: Corrupt, FormatTooNew, StorageError; WrongCluster if the file is
-    not of `cluster_id` (None: any)."""
+    """Read the whole file, return its meta.
+
+    Raises:
+        Corrupt: The stored data is damaged.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        StorageError: Stored data cannot be read or written.
+        WrongCluster: If the file is not of `cluster_id` (None: any).
+    """
     with CheckpointReader(disk, path) as reader:
         if cluster_id is not None and reader.cluster_id != cluster_id:
             raise WrongCluster(f"{path}: a checkpoint of cluster {reader.cluster_id}, expected {cluster_id}")
@@ -309,7 +321,11 @@ class CheckpointWriter:
             raise
 
     def write(self, chunk: bytes) -> None:
-        """Any size up to 128 MiB, boundaries are kept. Raises: StorageError."""
+        """Any size up to 128 MiB, boundaries are kept.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         assert len(chunk) <= CHUNK_BYTES_MAX
         self._crc = crc32(chunk, crc32(len(chunk).to_bytes(4, "little"), self._crc))
         self._file.append([BLOCK.pack(b"C", len(chunk), self._crc), chunk])
@@ -317,7 +333,11 @@ class CheckpointWriter:
         self._bytes += len(chunk)
 
     def finish(self) -> Path:
-        """Footer, sync, rename, sync of the directory. Raises: StorageError."""
+        """Footer, sync, rename, sync of the directory.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         crc = crc32(FOOTER_COVERED.pack(b"F", self._chunks, self._bytes), self._crc)
         self._file.append([FOOTER.pack(b"F", self._chunks, self._bytes, crc)])
         return self._file.publish()
@@ -330,7 +350,10 @@ class CheckpointWriter:
 class CheckpointFile:
     """Raw bytes of a complete checkpoint, for shipping it to a peer. Stays readable while open, even if pruned.
 
-    Raises: StorageError, Corrupt, FormatTooNew on opening (only the header is checked).
+    Raises:
+        StorageError: The file cannot be opened.
+        Corrupt: Its header is damaged. Nothing else is checked on opening.
+        FormatTooNew: A newer version of zcluster wrote it.
     """
 
     def __init__(self, disk: Disk, path: Path) -> None:
@@ -341,7 +364,11 @@ class CheckpointFile:
         self.files = self._reader.files
 
     def read_at(self, offset: int, size: int) -> bytes:
-        """At most `size` bytes from `offset`; fewer only at the end. Raises: StorageError."""
+        """At most `size` bytes from `offset`; fewer only at the end.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         return self._reader.read(offset, size)
 
     def close(self) -> None:
@@ -357,7 +384,7 @@ class CheckpointFile:
 class CheckpointReceiver:
     """A peer's checkpoint, arriving in raw pieces in order. The result is the peer's file, byte for byte.
 
-    Args: meta and size as the sender announced them; both are checked against what arrives.
+    `meta` and `size` are what the sender announced. Both are checked against the bytes that arrive.
     """
 
     def __init__(self, disk: Disk, directory: Path, meta: SnapshotMeta, size: int, cluster_id: str) -> None:
@@ -375,20 +402,35 @@ class CheckpointReceiver:
         return self._file.offset
 
     def write(self, offset: int, data: bytes) -> bool:
-        """One piece, in order. True when `size` bytes are there. Raises: Corrupt (wrong offset), StorageError."""
+        """One piece, in order. True when `size` bytes are there.
+
+        Raises:
+            Corrupt: Wrong offset.
+            StorageError: Stored data cannot be read or written.
+        """
         if offset != self._file.offset or offset + len(data) > self.size:
             raise Corrupt(self._file.path, offset, f"a piece of {len(data)} bytes came at {self._file.offset}")
         self._file.append([data])
         return self._file.offset == self.size
 
     def files(self) -> Sequence[OwnedFile]:
-        """Return the files that the checkpoint names, once its header has arrived. Raises: StorageError."""
+        """Return the files that the checkpoint names, once its header has arrived.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         with CheckpointReader(self._disk, self._file.path) as reader:
             return reader.files
 
     def finish(self) -> Path:
-        """Verify the whole, sync, rename. Raises: Corrupt, FormatTooNew, WrongCluster, StorageError; then the
-        temporary file is gone."""
+        """Verify the whole file, sync it, and give it its final name. On an error the temporary file is deleted.
+
+        Raises:
+            Corrupt: The file is incomplete, damaged, or not the one that was announced.
+            FormatTooNew: A newer version of zcluster wrote it.
+            WrongCluster: It belongs to another cluster.
+            StorageError: A disk operation failed.
+        """
         try:
             if self._file.offset != self.size:
                 raise Corrupt(self._file.path, self._file.offset, f"the transfer ended early, {self.size} expected")
@@ -411,7 +453,9 @@ class BackgroundCheckpoint:
     The queue between the two is bounded (`QUEUE_CHUNKS`): the event loop cuts the next chunks only while there is
     `room`, and goes on when `notify` wakes it. The thread ends with the checkpoint.
 
-    Args: notify is called in the thread where the event loop may wait for room, and at the end; must only wake it.
+    Args:
+        notify: Called in the writing thread when the event loop may be waiting for room, and at the end. It must only
+            wake the event loop.
     """
 
     def __init__(
@@ -464,7 +508,11 @@ class BackgroundCheckpoint:
         self._thread.join()
 
     def result(self) -> Path | None:
-        """None: not done yet. Raises: StorageError if it failed or was aborted."""
+        """None: not done yet.
+
+        Raises:
+            StorageError: If it failed or was aborted.
+        """
         if self._error is not None:
             raise self._error
         return self._path

@@ -31,7 +31,10 @@ class Disk(Protocol):
 
     def open(self, path: Path, *, create: bool = False) -> int:
         """A handle for reading and writing. `create`: make an empty file if there is none.
-        Raises: FileNotFoundError."""
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
 
     def close(self, handle: int) -> None: ...
 
@@ -49,12 +52,20 @@ class Disk(Protocol):
     def truncate(self, handle: int, size: int) -> None: ...
 
     def read(self, path: Path) -> bytes:
-        """The whole file. Raises: FileNotFoundError."""
+        """The whole file.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
 
     def exists(self, path: Path) -> bool: ...
 
     def listdir(self, directory: Path) -> list[str]:
-        """Sorted names. Raises: FileNotFoundError."""
+        """Sorted names.
+
+        Raises:
+            FileNotFoundError: The file does not exist.
+        """
 
     def make_directory(self, directory: Path) -> None:
         """Also its parents; nothing happens if it exists. Durable after `fsync_directory` of the parent."""
@@ -64,7 +75,10 @@ class Disk(Protocol):
 
     def link(self, source: Path, target: Path) -> None:
         """A second name for a file; never takes one that is there. Durable after `fsync_directory`.
-        Raises: FileExistsError."""
+
+        Raises:
+            FileExistsError: The file exists already.
+        """
 
     def unlink(self, path: Path) -> None: ...
 
@@ -75,7 +89,10 @@ class Disk(Protocol):
 
     def lock(self, path: Path) -> int:
         """A handle that excludes every other process until it is closed or its process ends.
-        Raises: Conflict if another process has it."""
+
+        Raises:
+            Conflict: If another process has it.
+        """
 
 
 class PosixDisk:

@@ -254,7 +254,9 @@ def decode_start(path: Path, offset: int, body: bytes) -> StartMark:
 def decode_records(path: Path, data: bytes, start: int, end: int) -> Iterator[tuple[int, int, int, int, bytes]]:
     """(type, kind, index, epoch, body) of each record of a valid frame's payload.
 
-    Raises: Corrupt if the records do not fill the payload exactly; FormatTooNew for an unknown type or mark.
+    Raises:
+        Corrupt: If the records do not fill the payload exactly.
+        FormatTooNew: Raised for an unknown type or mark.
     """
     unpack = RECORD_HEADER.unpack_from
     while start < end:
@@ -302,7 +304,11 @@ def encode_watermark(watermark: SyncWatermark, digest: bytes) -> bytes:
 
 
 def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | None:
-    """None if the record is not whole, or another cluster's. Raises: FormatTooNew."""
+    """None if the record is not whole, or another cluster's.
+
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+    """
     if len(data) != WATERMARK_BYTES or data[:8] != _WATERMARK_MAGIC:
         return None
     _, format_, _, crc, segment_id, end, incarnation, term, voted_for, flags, found = _WATERMARK.unpack(data)

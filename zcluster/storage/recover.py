@@ -182,8 +182,12 @@ def open_store(
         segment_bytes: size of a log segment.
         memory_bytes_max: load the data of only so much of the log's end. Each KIND_FRAMES entry before it is a
             `StoredEntry`, unless Paxos does not know it to be chosen. None loads everything.
-    Raises: WrongCluster (not ours, or missing: a wiped replica must not vote under its old id), FormatTooNew, Conflict
-        (in use, or already created), StorageError. Damage is not raised: see `RecoveredStore`.
+
+    Raises:
+        WrongCluster: The data is another replica's, or is missing: a wiped replica must not vote under its old id.
+        FormatTooNew: A newer version of zcluster wrote the data.
+        Conflict: The directory is in use, or was already created.
+        StorageError: A disk operation failed. Damage is not raised: see `RecoveredStore`.
     """
     if not create and not disk.exists(directory / IDENTITY):
         raise WrongCluster(
@@ -215,7 +219,13 @@ def open_store(
 
 
 def check_identity(found: Identity, expected: Identity, directory: Path) -> None:
-    """Raises: WrongCluster, FormatTooNew, Corrupt."""
+    """Check that the identity stored in a data directory is the expected one.
+
+    Raises:
+        WrongCluster: The directory belongs to another cluster, replica or engine.
+        FormatTooNew: A newer version of zcluster wrote it.
+        Corrupt: It names a format that does not exist.
+    """
     if found.format > STORE_FORMAT:
         raise FormatTooNew(
             f"{directory}: data format {found.format}, but this zcluster supports only up to {STORE_FORMAT}; start it "
@@ -244,7 +254,12 @@ def _quorum_text(identity: Identity) -> str:
 
 
 def read_identity(disk: Disk, directory: Path) -> Identity:
-    """Raises: Corrupt, OSError."""
+    """Read the identity file of a data directory.
+
+    Raises:
+        Corrupt: The file cannot be parsed, or its checksum does not match.
+        OSError: The file cannot be read.
+    """
     path = directory / IDENTITY
     data = disk.read(path)
     try:
@@ -462,7 +477,12 @@ class Replay:
     def read(self, disk: Disk, kept: Kept, data_from: int = 0) -> LiveSegment:
         """Apply one segment's part, and return where its entries lie. Frames that end at or before the offset
         `data_from` leave their clients' data on disk.
-        Raises: Corrupt, FormatTooNew, OSError."""
+
+        Raises:
+            Corrupt: The stored data is damaged.
+            FormatTooNew: The data was written by a newer version of zcluster.
+            OSError: A system call failed.
+        """
         segment = kept.segment
         self.highest = max(self.highest, kept.header.floor)
         data = read_bytes(disk, segment.path)
@@ -732,8 +752,11 @@ class _Recovery:
 
     def _write_again(self, handle: int, active: Kept) -> None:
         """Write the unproven tail again. It may be in the page cache only, marked clean there by a failed sync of the
-        last process: then another sync would succeed and save nothing. Written again it is dirty again. Raises: Corrupt
-        if the bytes are not those that were read before: nothing unchecked is ever written."""
+        last process: then another sync would succeed and save nothing. Written again it is dirty again.
+
+        Raises:
+            Corrupt: If the bytes are not those that were read before: nothing unchecked is ever written.
+        """
         segment, last = active.segment, active.segment.scan.last
         assert last is not None, "a segment without a frame was never begun"
         data = self._disk.pread(handle, active.end, 0)
@@ -820,7 +843,10 @@ def seed_store(
         directory: absent or empty.
         meta: `epoch` at least 1: the new log continues from it.
         files: those that the state names. The caller writes them.
-    Raises: Conflict, StorageError.
+
+    Raises:
+        Conflict: The request conflicts with the current state.
+        StorageError: Stored data cannot be read or written.
     """
     assert meta.epoch >= 1 and meta.index >= 1
     store = open_store(disk, directory, identity=identity, boot_id="", create=True, segment_bytes=segment_bytes)

@@ -169,7 +169,9 @@ def encode_segment_header(header: SegmentHeader, digest: bytes) -> bytes:
 def decode_segment_header(path: Path, data: bytes, digest: bytes) -> SegmentHeader | None:
     """The header at the beginning of `data`; None if it is not one.
 
-    Raises: FormatTooNew; WrongCluster for a readable header of another cluster.
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+        WrongCluster: Raised for a readable header of another cluster.
     """
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != SEGMENT_MAGIC:
         return None
@@ -198,7 +200,13 @@ def read_bytes(disk: Disk, path: Path) -> bytes | None:
 
 
 def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segment:
-    """Check one file from end to end; damage is a result, not an error. Raises: FormatTooNew, WrongCluster, OSError."""
+    """Check one file from end to end; damage is a result, not an error.
+
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+        WrongCluster: The data belongs to another cluster, replica or engine, or is missing.
+        OSError: A system call failed.
+    """
     data = read_bytes(disk, path)
     if data is None:
         return Segment(segment_id, path, 0, None, False, _unread([], True))
@@ -221,13 +229,18 @@ def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segm
 
 
 def read_segments(disk: Disk, wal: Path, digest: bytes) -> list[Segment]:
-    """All segments of a log, ascending by id. Raises: as `read_segment`."""
+    """Read all segments of a log, ascending by id. The errors are those of `read_segment`."""
     found = [(segment_id, name) for name in disk.listdir(wal) if (segment_id := parse_segment_name(name)) is not None]
     return [read_segment(disk, wal / name, segment_id, digest) for segment_id, name in sorted(found)]
 
 
 def read_watermark(disk: Disk, wal: Path, digest: bytes) -> SyncWatermark | None:
-    """None if there is none or it is not whole: then the log has to speak for itself. Raises: FormatTooNew, OSError."""
+    """None if there is none or it is not whole: then the log has to speak for itself.
+
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+        OSError: A system call failed.
+    """
     path = wal / WATERMARK
     if not disk.exists(path):
         return None

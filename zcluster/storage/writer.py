@@ -26,10 +26,13 @@ from zcluster.storage.wal import Wal
 
 
 class Completion(msgspec.Struct, frozen=True):
-    """The writer's progress; replaced as a whole, so any thread may read it.
+    """The writer's progress. It is replaced as a whole, so any thread may read it.
 
-    seq: all batches up to this one are as durable as the mode asks. error: set once, then nothing moves any more.
-    unsynced_since: when the oldest acknowledged but unsynced batch was written (0: none), the start of the loss window.
+    Attributes:
+        seq: All batches up to this number are as durable as the durability mode requires.
+        error: The failure that has stopped the writer for good, or None.
+        unsynced_since: When the oldest acknowledged but unsynced batch was written, or 0 if there is none. A power cut
+            may lose the batches since then.
     """
 
     seq: int = 0
@@ -43,16 +46,24 @@ class Completion(msgspec.Struct, frozen=True):
 
 
 class LogWriter(Protocol):
-    """What the node uses; `Writer` and `InlineWriter` fulfil it."""
+    """The interface through which a node writes its log. `Writer` and `InlineWriter` implement it."""
 
     def submit(self, batch: WriteBatch) -> None:
-        """Queue one batch; never blocks. Raises: StorageError after a failure, Closed after `close`."""
+        """Queue one batch; never blocks.
+
+        Raises:
+            StorageError: Raised after a failure.
+            Closed: Raised after `close`.
+        """
 
     def completed(self) -> Completion: ...
 
     def close(self, clean: bool) -> None:
-        """Write out what is queued (clean: with a sync and a clean-stop mark), close the log. Never raises for the
-        disk: see `completed().error`."""
+        """Write the queued batches, and close the log. A disk failure is not raised: see `completed().error`.
+
+        Args:
+            clean: Also sync, and write the mark of a clean stop.
+        """
 
 
 class _Executor:
@@ -82,16 +93,22 @@ class _Executor:
             self._guard(self._sync_and_publish)
 
     def fill_ahead(self) -> None:
-        """For idle moments; see `Wal.fill_ahead`."""
+        """Fill the log's segment with zeros ahead of the next writes; see `Wal.fill_ahead`."""
         if self.completion.error is None:
             self._guard(self._wal.fill_ahead)
 
     def trim(self, keep_from: Index | Exception) -> None:
+        """Delete the segments below an index, or fail the writer with the exception that was raised in finding it."""
         if self.completion.error is None:
             self._guard(partial(self._trim, keep_from))
 
     def check_open(self, closed: bool) -> None:
-        """Raises: StorageError after a failure, Closed."""
+        """Check that the writer still accepts work.
+
+        Raises:
+            StorageError: An earlier write or sync has failed.
+            Closed: `closed` is true.
+        """
         if self.completion.error is not None:
             raise self.completion.error
         if closed:
@@ -132,6 +149,7 @@ class _Executor:
         self._sync_and_publish()
 
     def _publish(self, error: StorageError | None = None) -> None:
+        """Replace `completion` with the current progress, and notify the event loop."""
         policy = self.policy
         self.completion = Completion(
             policy.acknowledged,
@@ -147,7 +165,7 @@ class _Executor:
             self.notify()
 
     def _guard(self, action: Callable[[], object]) -> None:
-        """Any exception, a bug's included, stops the writer for good."""
+        """Run a disk action. Any exception, even that of a bug, stops the writer for good."""
         try:
             action()
         except StorageError as error:
@@ -186,13 +204,19 @@ class Writer:
         self._thread.start()
 
     def submit(self, batch: WriteBatch) -> None:
-        """Queue one batch for the next `pump`. Raises: StorageError after a failure, Closed after `close`."""
+        """Queue one batch for the next `pump`.
+
+        Raises:
+            StorageError: Raised after a failure.
+            Closed: Raised after `close`.
+        """
         self._executor.check_open(self._closed)
         self._executor.policy.submit(batch)
 
     def pump(self) -> None:
         """Write and sync what waits or is due, in this thread; or leave it to the helper if that has the disk."""
-        policy, now = self._executor.policy, self._clock()
+        policy = self._executor.policy
+        now = self._clock()
         while (policy.waiting() or policy.sync_deadline() <= now) and self._executor.completion.error is None:
             if not self._disk.acquire(blocking=False):
                 return
@@ -207,7 +231,10 @@ class Writer:
             self._commands.put(_FillAhead())
 
     def next_deadline(self) -> Nanoseconds:
-        """When `pump` has something to do; 0: now. NEVER while the helper has the disk: `notify` is called after it."""
+        """Return when `pump` next has work, or 0 if it has work now.
+
+        While the helper has the disk, the answer is NEVER, and `notify` is called when the helper releases it.
+        """
         if self._disk.locked():
             return NEVER
         policy = self._executor.policy
@@ -233,10 +260,12 @@ class Writer:
             self._thread.join()
 
     def _work(self) -> None:
+        """Write the waiting batches, and sync if that is due. The caller holds `_disk`."""
         self._executor.run()
         self._executor.tick(self._clock())
 
     def _clear(self, command: _Trim) -> Index | Exception:
+        """Call a trim's `clear` function in the helper, and return its index or its exception."""
         with self._disk:  # an installed checkpoint must be in the log before older ones may go
             self._work()
         self._take_over()
@@ -246,7 +275,7 @@ class Writer:
             return error
 
     def _run(self) -> None:
-        """The helper thread: one command at a time, and what was submitted while it had the disk."""
+        """Run the helper thread: carry out each command, then write what was submitted meanwhile."""
         while True:
             command = self._commands.get()
             keep_from = self._clear(command) if isinstance(command, _Trim) else 0
@@ -263,7 +292,7 @@ class Writer:
             self._take_over()
 
     def _take_over(self) -> None:
-        """After the disk is released: write what `pump` could not write meanwhile."""
+        """Write the batches that `pump` had to leave while the helper held the disk."""
         while (
             self._executor.policy.waiting()
             and self._executor.completion.error is None
@@ -273,7 +302,7 @@ class Writer:
                 self._work()
             finally:
                 self._disk.release()
-        self._executor.notify()  # deadlines count again
+        self._executor.notify()  # the event loop must ask for `next_deadline` again
 
 
 class _FillAhead(msgspec.Struct, frozen=True):
@@ -289,8 +318,10 @@ class _Close(msgspec.Struct, frozen=True):
 
 
 class InlineWriter:
-    """The same interface and the same decisions without a thread: `submit` returns when the batch is acknowledged (or
-    has failed). With `immediate=False` nothing happens before `pump`, so that a simulator decides when the disk works.
+    """A log writer without a thread, for tests and the simulator. It makes the same decisions as `Writer`.
+
+    `submit` returns when the batch is acknowledged or has failed. With `immediate=False` nothing happens before `pump`,
+    so that a simulator decides when the disk works.
     """
 
     def __init__(
@@ -309,7 +340,12 @@ class InlineWriter:
         self._closed = False
 
     def submit(self, batch: WriteBatch) -> None:
-        """Queue one batch. Raises: StorageError after a failure, Closed after `close`."""
+        """Queue one batch.
+
+        Raises:
+            StorageError: Raised after a failure.
+            Closed: Raised after `close`.
+        """
         self._executor.check_open(self._closed)
         self._executor.policy.submit(batch)
         if self._immediate:
@@ -335,7 +371,7 @@ class InlineWriter:
         self._executor.fill_ahead()
 
     def next_deadline(self) -> Nanoseconds:
-        """When `pump` wants to be called although nothing is submitted; NEVER if not at all."""
+        """Return when `pump` must be called for a sync even if nothing is submitted, or NEVER."""
         return self._executor.policy.sync_deadline()
 
     def close(self, clean: bool) -> None:
