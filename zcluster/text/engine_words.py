@@ -1,4 +1,4 @@
-"""The engines' own words, for people. JSON keeps the common ones: `term`, `leader`."""
+"""The terms of Raft and Paxos in text output. JSON output uses Raft's terms (`term`, `leader`) for both engines."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 from zcluster.base.types import PAXOS, RAFT
 
-_ID_BITS: Final = 16  # of a ballot, as in consensus.quorum, which is not for quick commands
+_ID_BITS: Final = 16  # as `consensus.quorum.ID_BITS`, which quick commands should not have to import
 
 
 def leader_word(engine: str) -> str:
@@ -18,18 +18,21 @@ def term_word(engine: str) -> str:
 
 
 def term_text(engine: str, term: int | None) -> str:
-    """A Paxos ballot as number.proposer.
+    """Format a Raft term as a number, or a Paxos ballot as number.proposer.
 
     >>> term_text("raft", 1234), term_text("paxos", (7 << 16) + 2), term_text("raft", None)
     ('1,234', '7.2', '-')
     """
     if term is None:
         return "-"
-    return f"{term >> _ID_BITS}.{term & (1 << _ID_BITS) - 1}" if engine == PAXOS else f"{term:,}"
+    if engine == PAXOS:
+        number, proposer = divmod(term, 1 << _ID_BITS)
+        return f"{number}.{proposer}"
+    return f"{term:,}"
 
 
 def term_phrase(engine: str, term: int | None) -> str:
-    """Which term, in words.
+    """Format a term or ballot, preceded by the engine's word for it.
 
     >>> term_phrase("raft", 2), term_phrase("paxos", (7 << 16) + 2)
     ('term 2', 'ballot 7.2')
@@ -38,17 +41,21 @@ def term_phrase(engine: str, term: int | None) -> str:
 
 
 def selectors(engine: str) -> tuple[str, str]:
-    """What the one that leads and the others are called on a command line."""
-    return ("proposer", "acceptors") if engine == PAXOS else ("leader", "followers")
+    """Return the words that select the leading node and the other nodes on the command line."""
+    if engine == PAXOS:
+        return ("proposer", "acceptors")
+    return ("leader", "followers")
 
 
 def role_word(engine: str, role: str) -> str:
-    """For a role of `Status`, or one that only a status has (`learner`, `paused`).
+    """Return the engine's word for a node's role in a status, which may also be `learner` or `paused`.
 
     >>> role_word("paxos", "follower"), role_word("raft", "follower"), role_word("paxos", "learner")
     ('acceptor', 'follower', 'learner')
     """
-    return (_PAXOS_ROLES.get(role, role) if engine == PAXOS else role).replace("_", "-")
+    if engine == PAXOS:
+        role = _PAXOS_ROLES.get(role, role)
+    return role.replace("_", "-")
 
 
 _PAXOS_ROLES: Final = {

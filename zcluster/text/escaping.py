@@ -30,16 +30,23 @@ def escape(text: str, keep: str = "") -> str:
     """
 
     def replacement(match: re.Match[str]) -> str:
-        character, code = match[0], ord(match[0])
+        character = match[0]
         if character in keep:
             return character
-        return _SHORT_FORMS.get(character) or (f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}")
+        if character in _SHORT_FORMS:
+            return _SHORT_FORMS[character]
+        code = ord(character)
+        if code < 0x100:
+            return f"\\x{code:02x}"
+        return f"\\u{code:04x}"
 
-    return text if text.isprintable() else _UNSAFE.sub(replacement, text)
+    if text.isprintable():
+        return text
+    return _UNSAFE.sub(replacement, text)
 
 
 def escape_lines(text: str) -> str:
-    """`escape` for text of several lines, such as a traceback: newlines and tabs stay."""
+    """Escape text of several lines, such as a traceback. Newlines and tabs stay as they are."""
     return escape(text, keep="\n\t")
 
 
@@ -51,4 +58,11 @@ def escape_json(document: str) -> str:
     """
     if document.isprintable():
         return document
-    return _UNSAFE.sub(lambda match: match[0] if match[0] in _SHORT_FORMS else f"\\u{ord(match[0]):04x}", document)
+    return _UNSAFE.sub(_json_replacement, document)
+
+
+def _json_replacement(match: re.Match[str]) -> str:
+    character = match[0]
+    if character in _SHORT_FORMS:
+        return character  # valid JSON has these only as white space between values
+    return f"\\u{ord(character):04x}"

@@ -13,7 +13,13 @@ _UNITS: Final = (("d", 86_400), ("h", 3600), ("m", 60))
 
 def width(text: str) -> int:
     """Return the number of terminal columns that the text takes."""
-    return sum(2 if east_asian_width(c) in "WF" else 1 for c in text if category(c) not in ("Mn", "Me", "Cf"))
+    columns = 0
+    for character in text:
+        if category(character) in ("Mn", "Me", "Cf"):  # combining marks and format characters take no room
+            continue
+        is_wide = east_asian_width(character) in "WF"
+        columns += 2 if is_wide else 1
+    return columns
 
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
@@ -24,10 +30,11 @@ def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
     """
     rows = [[escape(cell) for cell in row] for row in rows]
     widths = [max(width(row[i]) for row in (header, *rows)) for i in range(len(header))]
-    return [
-        "  ".join(c + " " * (w - width(c)) for c, w in zip(row, widths, strict=True)).rstrip()
-        for row in (header, *rows)
-    ]
+    lines = []
+    for row in (header, *rows):
+        padded = [cell + " " * (column_width - width(cell)) for cell, column_width in zip(row, widths, strict=True)]
+        lines.append("  ".join(padded).rstrip())
+    return lines
 
 
 def size_text(size_bytes: float | None) -> str:
@@ -44,7 +51,9 @@ def size_text(size_bytes: float | None) -> str:
         size_bytes /= 1024
         if size_bytes < 1024 or unit == "P":
             break
-    return f"{size_bytes:.1f}{unit}" if size_bytes < 10 else f"{size_bytes:.0f}{unit}"
+    if size_bytes < 10:
+        return f"{size_bytes:.1f}{unit}"
+    return f"{size_bytes:.0f}{unit}"
 
 
 def duration_text(seconds: float) -> str:
@@ -53,9 +62,10 @@ def duration_text(seconds: float) -> str:
     >>> duration_text(604_800), duration_text(5400), duration_text(0.5), duration_text(0)
     ('7d', '90m', '0.5s', '0s')
     """
-    exact = ((unit, length) for unit, length in _UNITS if seconds and seconds % length == 0)
-    unit, length = next(exact, ("s", 1))
-    return f"{seconds / length:.12g}{unit}"
+    for unit, length in _UNITS:
+        if seconds and seconds % length == 0:
+            return f"{seconds / length:.12g}{unit}"
+    return f"{seconds:.12g}s"
 
 
 def seconds_text(seconds: float) -> str:
@@ -64,7 +74,9 @@ def seconds_text(seconds: float) -> str:
     >>> seconds_text(0.44), seconds_text(75.2), seconds_text(3600)
     ('0.4s', '75.2s', '60m')
     """
-    return f"{seconds:.1f}s" if seconds < 600 else f"{seconds / 60:.0f}m"
+    if seconds < 600:
+        return f"{seconds:.1f}s"
+    return f"{seconds / 60:.0f}m"
 
 
 def nanoseconds_text(ns: int) -> str:
@@ -76,8 +88,10 @@ def nanoseconds_text(ns: int) -> str:
     if ns == 0:
         return "0"
     for unit, size in (("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000)):
+        if ns >= 999.5 * size:  # three significant digits would need an exponent
+            return f"{ns / size:,.0f}{unit}"
         if ns >= size:
-            return f"{ns / size:.3g}{unit}" if ns < 999.5 * size else f"{ns / size:,.0f}{unit}"
+            return f"{ns / size:.3g}{unit}"
     return f"{ns}ns"
 
 
@@ -103,7 +117,9 @@ def span_text(seconds: float) -> str:
     """
     if seconds < 1:
         return nanoseconds_text(round(seconds * 1e9))
-    return seconds_text(seconds) if seconds < 60 else age_text(seconds)
+    if seconds < 60:
+        return seconds_text(seconds)
+    return age_text(seconds)
 
 
 def count_text(count: int | None) -> str:
@@ -116,7 +132,9 @@ def shorten(text: str, characters_max: int) -> str:
     >>> shorten("abcdef", 4), shorten("abcd", 4)
     ('abc…', 'abcd')
     """
-    return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
+    if len(text) <= characters_max:
+        return text
+    return text[: characters_max - 1] + "…"
 
 
 def plural(count: int, noun: str) -> str:
@@ -125,4 +143,5 @@ def plural(count: int, noun: str) -> str:
     >>> plural(1, "node"), plural(1200, "key")
     ('1 node', '1,200 keys')
     """
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    ending = "" if count == 1 else "s"
+    return f"{count:,} {noun}{ending}"

@@ -73,7 +73,9 @@ class Live:
     Args:
         name: identifies the view. A second view with the same name, as after rerunning a cell, stops the first.
         form: renders the view; raises NotRunning when there is nothing left to show.
-    Raises: NotSupported (not in a notebook).
+
+    Raises:
+        NotSupported: Not in a notebook.
     """
 
     _shown: Final[dict[str, Live]] = {}
@@ -112,7 +114,11 @@ class Live:
 
 
 def _notebook() -> tuple[Callable[[str], Any], Callable[..., Any]]:
-    """Return IPython's functions that wrap HTML and display it. Raises: NotSupported."""
+    """Return IPython's functions that wrap HTML and display it.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     try:
         from IPython import get_ipython
         from IPython.display import HTML, display
