@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.sim.disk import Inode, SimulatedDisk
+from zcluster.sim.world.disk import Inode, SimulatedDisk
 from zcluster.storage.disk import Buffer
 
 DIRECTORY: Final = -1

@@ -15,11 +15,11 @@ from zcluster.base.types import MS
 from zcluster.config import Settings
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings
-from zcluster.sim.cluster import Cluster
-from zcluster.sim.generation import spec_of
-from zcluster.sim.network import Network
-from zcluster.sim.process import Life, Options
 from zcluster.sim.world import World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.generation import spec_of
+from zcluster.sim.world.network import Network
+from zcluster.sim.world.process import Life, Options
 from zcluster.storage.files import FileDirectory
 from zcluster.streams import operations
 from zcluster.streams.blocks import decode_records, encode_payload

@@ -41,8 +41,8 @@ from zcluster.consensus.core import Core
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.quorum import ballot_text
 from zcluster.consensus.raft import Raft
-from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.paxos_checkers import PaxosCheckers, Value
+from zcluster.sim.checkers.applied import KeyValueModel
+from zcluster.sim.checkers.paxos import PaxosCheckers, Value
 from zcluster.storage.recover import RecoveredStore
 
 

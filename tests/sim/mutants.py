@@ -16,8 +16,8 @@ from zcluster.consensus.leader import Leadership
 from zcluster.consensus.membership import Membership
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
-from zcluster.sim.faults import GROUPS
 from zcluster.sim.run import Case, Outcome, run_case
+from zcluster.sim.world.faults import GROUPS
 
 
 class EarlyAcknowledgement(Raft):

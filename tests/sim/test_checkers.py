@@ -19,9 +19,9 @@ from zcluster.base.types import (
 )
 from zcluster.consensus.api import AppendReply, VoteReply, VoteRequest
 from zcluster.errors import Corrupt, NoQuorum, Timeout, TooLarge
-from zcluster.sim.applied import HASH_EVERY, KeyValueModel, WatchedMachine
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.promises import Promises
+from zcluster.sim.checkers.applied import HASH_EVERY, KeyValueModel, WatchedMachine
+from zcluster.sim.checkers.promises import Promises
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.storage.recover import RecoveredStore
 

@@ -15,7 +15,7 @@ from zcluster.base import wire
 from zcluster.errors import NoQuorum, Timeout, Unknown
 from zcluster.machines.plain import PlainMachine
 from zcluster.sim import own
-from zcluster.sim.checkers import Checkers
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.custom_machine import CustomModel, CustomPromises, Workload
 from zcluster.sim.prove import prove
 from zcluster.sim.world import Violation, World

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from zcluster.sim.disk import PAGE, UNIT, Crashed, SimulatedDisk
+from zcluster.sim.world.disk import PAGE, UNIT, Crashed, SimulatedDisk
 
 HOME = Path("/home")
 FILE = HOME / "file"

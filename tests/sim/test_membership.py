@@ -13,14 +13,14 @@ from zcluster.base.types import KIND_CONFIG, MS, Configuration, Entry, WriteBatc
 from zcluster.consensus.api import REMOVE, ConfigChange
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
-from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.checkers import Checkers, LogOfMembers, check_successor, has_majority
-from zcluster.sim.faults import CRASH, DISK, MEMBERSHIP, NETWORK, PAUSE, Fault
-from zcluster.sim.generation import Plan
-from zcluster.sim.operator import Wish
+from zcluster.sim.checkers.applied import KeyValueModel
+from zcluster.sim.checkers.replicas import Checkers, LogOfMembers, check_successor, has_majority
 from zcluster.sim.prove import run_many, seeds_from
 from zcluster.sim.run import Case, Run
 from zcluster.sim.world import START, Violation, World
+from zcluster.sim.world.faults import CRASH, DISK, MEMBERSHIP, NETWORK, PAUSE, Fault
+from zcluster.sim.world.generation import Plan
+from zcluster.sim.world.operator import Wish
 from zcluster.storage.recover import RecoveredStore
 
 TAKES_ALL_UNSYNCED = 1  # dice of such a power cut

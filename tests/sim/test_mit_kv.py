@@ -16,10 +16,10 @@ from tests.depth import deep
 from tests.sim.test_runs import complaint
 from zcluster.base import wire
 from zcluster.base.types import MS
-from zcluster.sim.clients import Ask, Load, SimulatedClient
-from zcluster.sim.network import partition
-from zcluster.sim.promises import Call
+from zcluster.sim.checkers.promises import Call
 from zcluster.sim.run import Case, Run
+from zcluster.sim.workloads.clients import Ask, Load, SimulatedClient
+from zcluster.sim.world.network import partition
 
 PARTITION = 1
 SMALL_BYTES = 1000

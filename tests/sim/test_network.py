@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from zcluster.base.types import MS
-from zcluster.sim.network import Network, partition
 from zcluster.sim.world import World
+from zcluster.sim.world.network import Network, partition
 
 CLIENT = 1000
 

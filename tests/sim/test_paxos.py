@@ -14,15 +14,15 @@ from zcluster.config import Settings
 from zcluster.consensus.api import CoreSettings, Prepare, Promised
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.proposer import Phase1
-from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.cluster import Cluster
-from zcluster.sim.generation import spec_of
-from zcluster.sim.network import Network
-from zcluster.sim.paxos_checkers import PaxosCheckers
-from zcluster.sim.process import Options
+from zcluster.sim.checkers.applied import KeyValueModel
+from zcluster.sim.checkers.paxos import PaxosCheckers
 from zcluster.sim.prove import run_many, seeds_from
 from zcluster.sim.run import Case, run_case
 from zcluster.sim.world import World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.generation import spec_of
+from zcluster.sim.world.network import Network
+from zcluster.sim.world.process import Options
 
 
 @pytest.mark.parametrize("first", (1, 130))

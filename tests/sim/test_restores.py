@@ -15,13 +15,13 @@ from zcluster.config import ENGINES
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.node.backup import BARRIER, manifest_of, open_covering
-from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.disk import Crashed, SimulatedDisk
-from zcluster.sim.faults import BACKUP, CRASH, DISK, MEMBERSHIP, NETWORK, PAUSE, RECOVER, RESTORE, Fault
+from zcluster.sim.checkers.applied import KeyValueModel
 from zcluster.sim.prove import run_many, seeds_from
-from zcluster.sim.restores import SHELF, Attempt, check_contents
 from zcluster.sim.run import Case, Outcome, Run
 from zcluster.sim.world import START, Violation
+from zcluster.sim.world.disk import Crashed, SimulatedDisk
+from zcluster.sim.world.faults import BACKUP, CRASH, DISK, MEMBERSHIP, NETWORK, PAUSE, RECOVER, RESTORE, Fault
+from zcluster.sim.world.restores import SHELF, Attempt, check_contents
 from zcluster.storage.backup_file import open_backup, write_backup
 
 CORES = [pytest.param(Raft, id="raft"), pytest.param(Paxos, id="paxos")]

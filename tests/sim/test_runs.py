@@ -31,9 +31,9 @@ from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import KvStore
-from zcluster.sim.faults import ALWAYS, FILE_DAMAGE, GROUPS, INJECTORS, KINDS
 from zcluster.sim.prove import run_many, seeds_from, shrink
 from zcluster.sim.run import Case, Run, run_case
+from zcluster.sim.world.faults import ALWAYS, FILE_DAMAGE, GROUPS, INJECTORS, KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -15,8 +15,8 @@ from zcluster.machines.service import Journal
 from zcluster.node.files.repairs import Repairs
 from zcluster.node.files.sweeper import Sweeper
 from zcluster.node.replica import Replica
-from zcluster.sim.faults import CRASH, DISK, GROUPS
 from zcluster.sim.run import Case, Run
+from zcluster.sim.world.faults import CRASH, DISK, GROUPS
 from zcluster.storage.files import FileDirectory
 from zcluster.streams import fetches
 from zcluster.streams.service import Streams

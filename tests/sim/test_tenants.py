@@ -21,11 +21,11 @@ from zcluster.machines.kv.scans import Scan
 from zcluster.node.kv.feeds import Feed
 from zcluster.node.kv.leases import LeaseClock
 from zcluster.node.kv.ttl_clock import TtlClock
-from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.faults import GROUPS, NETWORK, Fault
-from zcluster.sim.locks import GUARDED, Contender, check_tokens
+from zcluster.sim.checkers.applied import KeyValueModel
 from zcluster.sim.run import Case, Run, run_case
+from zcluster.sim.workloads.locks import GUARDED, Contender, check_tokens
 from zcluster.sim.world import START, Violation
+from zcluster.sim.world.faults import GROUPS, NETWORK, Fault
 
 Patch = pytest.MonkeyPatch
 

@@ -81,9 +81,9 @@ def sim(
     The production code runs unchanged on a virtual clock, network and disks. The same seed gives the same run.
     """
     from zcluster.consensus import engine_class
-    from zcluster.sim.faults import parse_groups
     from zcluster.sim.prove import run_many, seeds_from
     from zcluster.sim.run import Case
+    from zcluster.sim.world.faults import parse_groups
 
     case = Case(
         seed=1 if seed is None else seed,

@@ -7,14 +7,12 @@ by `zcluster.checker`.
 
 Read in this order:
 
-    world            time, randomness and the trace; `network` and `disk` fail as real ones do
-    process          a node's process and its loop; `cluster` holds all of them
-    generation       one cluster from its creation to its end; `operator` changes its members
-    clients          sessions and their load; `custom_machine` does the same for your own machine
-    stream_clients   writers and readers of streams; `stream_model` and `file_checks` judge them and their files
-    tenants, locks   clients that hold leases and watches, and callers that take turns by a lock
-    faults           the schedule of faults; `restores` takes backups and starts clusters from them
-    checkers         invariants of replicas; also `paxos_checkers`, and `applied` for the log and its models
-    promises         checks the answers that clients got
-    run              runs one seed; `prove` runs many, and shrinks one that fails
+    world/           virtual time, the network, the disks, the nodes, and the faults that hit them
+    workloads/       the clients and their operations
+    checkers/        the invariants of the replicas, and the guarantees to the clients
+    run              sets up and runs one seed
+    prove            runs many seeds, and shrinks one that fails
+    custom_machine   the workload and the checks for a user's own state machine
+
+`history`, `own` and `verdict` only keep released import paths working.
 """

@@ -28,10 +28,10 @@ from zcluster.base.types import Index
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.machines.api import Machine
 from zcluster.machines.plain import Plain
-from zcluster.sim.applied import FrameModel
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.clients import Ask
-from zcluster.sim.promises import Call, Floors, Op, Record
+from zcluster.sim.checkers.applied import FrameModel
+from zcluster.sim.checkers.promises import Call, Floors, Op, Record
+from zcluster.sim.checkers.replicas import Checkers
+from zcluster.sim.workloads.clients import Ask
 from zcluster.sim.world import Violation, World
 
 

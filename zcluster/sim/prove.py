@@ -24,8 +24,8 @@ from typing import Final
 import msgspec
 
 from zcluster.sim.custom_machine import Workload
-from zcluster.sim.faults import GROUPS
 from zcluster.sim.run import Case, Outcome, run_case
+from zcluster.sim.world.faults import GROUPS
 
 VIOLATIONS_MAX: Final = 20
 """After this many violations, no more seeds are started."""
@@ -217,7 +217,7 @@ def prove(
 
     Args:
         nodes: The number of nodes, from 3 to 7. 0 draws it.
-        faults: The groups of faults to use; see `sim.faults`.
+        faults: The groups of faults to use; see `sim.world.faults`.
         only: The positions in the fault schedule to keep.
         shrink_runs: The maximum number of reruns spent on shrinking a failing world.
     """

@@ -26,12 +26,18 @@ from zcluster.consensus import engine_class
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
-from zcluster.sim.applied import FrameModel, KeyValueModel
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.clients import CALM, KeyValueWork, Load, SimulatedClient, Work, draw_load
-from zcluster.sim.cluster import OPERATOR, Cluster
+from zcluster.sim.checkers.applied import FrameModel, KeyValueModel
+from zcluster.sim.checkers.files import untidy_files
+from zcluster.sim.checkers.promises import Call, Promises, Record
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.custom_machine import CustomModel, CustomPromises, CustomWork, Workload
-from zcluster.sim.faults import (
+from zcluster.sim.workloads.clients import CALM, KeyValueWork, Load, SimulatedClient, Work, draw_load
+from zcluster.sim.workloads.locks import CONTENDERS_MAX, Contender, check_tokens
+from zcluster.sim.workloads.streams import StreamReader, StreamWork
+from zcluster.sim.workloads.tenants import Holder, Tenant, Terms, TtlStarts, is_nothing_left
+from zcluster.sim.world import START, Violation, World
+from zcluster.sim.world.cluster import OPERATOR, Cluster
+from zcluster.sim.world.faults import (
     CLOCK,
     DISK,
     GROUPS,
@@ -44,8 +50,7 @@ from zcluster.sim.faults import (
     draw_restores,
     draw_schedule,
 )
-from zcluster.sim.file_checks import untidy_files
-from zcluster.sim.generation import (
+from zcluster.sim.world.generation import (
     Generation,
     Plan,
     draw_limits,
@@ -55,14 +60,9 @@ from zcluster.sim.generation import (
     finely_sliced_machine,
     spec_of,
 )
-from zcluster.sim.locks import CONTENDERS_MAX, Contender, check_tokens
-from zcluster.sim.operator import Operator
-from zcluster.sim.process import Life, core_of
-from zcluster.sim.promises import Call, Promises, Record
-from zcluster.sim.restores import ARCHIVIST, Archive, Restores, Successor
-from zcluster.sim.stream_clients import StreamReader, StreamWork
-from zcluster.sim.tenants import Holder, Tenant, Terms, TtlStarts, is_nothing_left
-from zcluster.sim.world import START, Violation, World
+from zcluster.sim.world.operator import Operator
+from zcluster.sim.world.process import Life, core_of
+from zcluster.sim.world.restores import ARCHIVIST, Archive, Restores, Successor
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

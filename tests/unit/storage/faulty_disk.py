@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from zcluster.sim.disk import Inode, SimulatedDisk
+from zcluster.sim.world.disk import Inode, SimulatedDisk
 
 
 class FaultyDisk(SimulatedDisk):

@@ -21,10 +21,10 @@ from zcluster.base.types import MS, Configuration, Nanoseconds, ReplicaId, Term
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.node.requests import decode_configuration, encode_change, is_done
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.cluster import Cluster
-from zcluster.sim.process import Life
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.process import Life
 
 VOTERS_MAX: Final = 9
 PAUSE: Final[Nanoseconds] = 20 * MS

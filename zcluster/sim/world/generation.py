@@ -19,15 +19,15 @@ from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
 from zcluster.node.backup import SeedState, seed_nodes
-from zcluster.sim.applied import FrameModel
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.cluster import Cluster
-from zcluster.sim.faults import Faults, Promise
-from zcluster.sim.network import Network
-from zcluster.sim.operator import Operator
-from zcluster.sim.paxos_checkers import PaxosCheckers
-from zcluster.sim.process import AMPLE_BYTES, Options
+from zcluster.sim.checkers.applied import FrameModel
+from zcluster.sim.checkers.paxos import PaxosCheckers
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import START, Violation, World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.faults import Faults, Promise
+from zcluster.sim.world.network import Network
+from zcluster.sim.world.operator import Operator
+from zcluster.sim.world.process import AMPLE_BYTES, Options
 from zcluster.streams.service import Streams
 
 if TYPE_CHECKING:

@@ -22,13 +22,13 @@ from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
 from zcluster.node.replica import Replica
-from zcluster.sim.applied import WatchedMachine
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.disk import Crashed, SimulatedDisk
-from zcluster.sim.file_checks import check_started
-from zcluster.sim.network import CLIENTS, Network
-from zcluster.sim.process import Life, Loop, Node, Options, core_of
+from zcluster.sim.checkers.applied import WatchedMachine
+from zcluster.sim.checkers.files import check_started
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.disk import Crashed, SimulatedDisk
+from zcluster.sim.world.network import CLIENTS, Network
+from zcluster.sim.world.process import Life, Loop, Node, Options, core_of
 from zcluster.storage.recover import Store, open_store
 from zcluster.storage.writer import InlineWriter
 

@@ -54,7 +54,7 @@ from zcluster.base.types import (
 from zcluster.consensus import invariants
 from zcluster.consensus.api import AnyMessage, AppendReply, VoteReply, VoteRequest
 from zcluster.consensus.core import LEADER, Core
-from zcluster.sim.applied import AppliedLog, FrameModel
+from zcluster.sim.checkers.applied import AppliedLog, FrameModel
 from zcluster.sim.world import Violation, World
 from zcluster.storage.recover import RecoveredStore
 

@@ -38,13 +38,13 @@ from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_for_backup, rebuild
 from zcluster.node.first_revision import EPOCH_MS, first_revision
-from zcluster.sim.applied import Applied, KeyValueModel
-from zcluster.sim.disk import Crashed, SimulatedDisk
-from zcluster.sim.faults import BACKUP, RECOVER, Fault
-from zcluster.sim.generation import Generation
-from zcluster.sim.process import Node
-from zcluster.sim.promises import Promises
+from zcluster.sim.checkers.applied import Applied, KeyValueModel
+from zcluster.sim.checkers.promises import Promises
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.disk import Crashed, SimulatedDisk
+from zcluster.sim.world.faults import BACKUP, RECOVER, Fault
+from zcluster.sim.world.generation import Generation
+from zcluster.sim.world.process import Node
 from zcluster.storage.backup_file import open_backup, write_backup
 from zcluster.storage.files import FileDirectory
 from zcluster.streams.service import Streams

@@ -27,8 +27,8 @@ from zcluster.config import Settings
 from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.machines.api import Machine
 from zcluster.machines.service import Service
-from zcluster.sim import stream_model
-from zcluster.sim.stream_model import Refused, StreamsModel
+from zcluster.sim.checkers import stream_model
+from zcluster.sim.checkers.stream_model import Refused, StreamsModel
 from zcluster.sim.world import Violation
 
 HASH_EVERY: Final = 16

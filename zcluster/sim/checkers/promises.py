@@ -29,8 +29,8 @@ from zcluster.base import wire
 from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.client.requests import ScanLost
 from zcluster.errors import Busy, NoQuorum, NotSupported, Timeout, Unknown
-from zcluster.sim.applied import READS, REFUSALS, SINCE, AppliedLog, KeyValueModel, is_told_as, written
-from zcluster.sim.checkers import Checkers
+from zcluster.sim.checkers.applied import READS, REFUSALS, SINCE, AppliedLog, KeyValueModel, is_told_as, written
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
 
 NAMES: Final = {

@@ -20,10 +20,10 @@ from zcluster.client.kv.listing import Listing
 from zcluster.client.kv.operations import take_page
 from zcluster.client.requests import AtReplica
 from zcluster.client.session import ClientSession
-from zcluster.sim.cluster import Cluster, client_endpoint
-from zcluster.sim.network import Network
-from zcluster.sim.promises import COUNTER, PASSING, Call, Op, Promises
+from zcluster.sim.checkers.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.world import World
+from zcluster.sim.world.cluster import Cluster, client_endpoint
+from zcluster.sim.world.network import Network
 
 CALLERS_MAX: Final = 100
 FIND_NODE: Final[Nanoseconds] = 50 * MS  # the delay until a client learns the address of a new node

@@ -11,8 +11,8 @@ from __future__ import annotations
 import zlib
 
 from zcluster.base.owned_files import OwnedFile
-from zcluster.sim.process import Life
 from zcluster.sim.world import Violation
+from zcluster.sim.world.process import Life
 from zcluster.storage.files import FILES, file_name
 
 

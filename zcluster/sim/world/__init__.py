@@ -4,6 +4,16 @@ Everything that happens is an *action* at a moment of one virtual clock; equal m
 were asked for. A world owns no randomness but generators derived from its seed by name, so that one more draw in one
 part changes nothing in another. Every event goes into the trace's hash; two runs are the same run if and only if the
 hashes are equal. Nothing here may depend on `hash()`, `id()` or the order of a set.
+
+The modules of this package are the things in a world:
+
+    network, disk   links and disks that fail as real ones do
+    process         a node's process, and the loop that drives its replica
+    cluster         all nodes of a cluster
+    operator        changes the members of a cluster
+    faults          draws the schedule of faults, and injects them
+    generation      one cluster with its operator, faults and checkers, from its creation to its end
+    restores        takes backups, and replaces a cluster by one that is restored
 """
 
 from __future__ import annotations

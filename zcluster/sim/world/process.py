@@ -36,10 +36,10 @@ from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX, FileRead
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.replica import Effects, Replica
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.disk import SimulatedDisk
-from zcluster.sim.network import Network
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.disk import SimulatedDisk
+from zcluster.sim.world.network import Network
 from zcluster.storage.checkpoint import CheckpointWriter, prune
 from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store

@@ -36,7 +36,14 @@ from zcluster.consensus.core import Core
 from zcluster.consensus.proposer import Proposer
 from zcluster.consensus.quorum import accept_quorum_size, ballot_proposer, ballot_text, prepare_quorum_size
 from zcluster.consensus.slots import Slots
-from zcluster.sim.checkers import NO_MEMBERS, Checkers, Configurations, ReplicaModel, check_successor, configuration_of
+from zcluster.sim.checkers.replicas import (
+    NO_MEMBERS,
+    Checkers,
+    Configurations,
+    ReplicaModel,
+    check_successor,
+    configuration_of,
+)
 from zcluster.sim.world import Violation
 from zcluster.storage.recover import RecoveredStore
 

@@ -23,10 +23,10 @@ from zcluster.client.kv.operations import decode
 from zcluster.coordination.queue import Claim, Queue
 from zcluster.coordination.steps import CALL_S, Change, Sleep, Step, Steps
 from zcluster.errors import Compacted, Error, LeaseExpired, NotSupported
-from zcluster.sim.applied import READS, KeyValueModel
-from zcluster.sim.clients import Ask, SimulatedClient
-from zcluster.sim.promises import PASSING, Op, Promises
-from zcluster.sim.tenants import CALLER, Holder, SimulatedLease, SimulatedWatch
+from zcluster.sim.checkers.applied import READS, KeyValueModel
+from zcluster.sim.checkers.promises import PASSING, Op, Promises
+from zcluster.sim.workloads.clients import Ask, SimulatedClient
+from zcluster.sim.workloads.tenants import CALLER, Holder, SimulatedLease, SimulatedWatch
 from zcluster.sim.world import Violation, World
 
 GUARDED: Final = f"{PASSING}/guarded"

@@ -26,10 +26,10 @@ from zcluster.base import wire
 from zcluster.base.types import MS, Index
 from zcluster.client.question import Question
 from zcluster.errors import NotSupported
-from zcluster.sim import stream_model as ops
-from zcluster.sim.clients import Ask, SimulatedClient, Work
-from zcluster.sim.promises import PASSING, Call, Op, Promises
-from zcluster.sim.stream_model import ModelRecord, ModelStream
+from zcluster.sim.checkers import stream_model as ops
+from zcluster.sim.checkers.promises import PASSING, Call, Op, Promises
+from zcluster.sim.checkers.stream_model import ModelRecord, ModelStream
+from zcluster.sim.workloads.clients import Ask, SimulatedClient, Work
 from zcluster.sim.world import Violation, World
 from zcluster.streams.blocks import decode_records
 from zcluster.streams.operations import Fetch, Fetched

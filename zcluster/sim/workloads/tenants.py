@@ -30,9 +30,9 @@ from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import Compacted, NotSupported, Timeout
-from zcluster.sim.applied import AppliedLog, KeyValueModel, Ttl
-from zcluster.sim.clients import Ask, SimulatedClient
-from zcluster.sim.promises import PASSING, Promises
+from zcluster.sim.checkers.applied import AppliedLog, KeyValueModel, Ttl
+from zcluster.sim.checkers.promises import PASSING, Promises
+from zcluster.sim.workloads.clients import Ask, SimulatedClient
 from zcluster.sim.world import Violation, World
 
 CALLER: Final = 90

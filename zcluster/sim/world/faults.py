@@ -24,13 +24,13 @@ import msgspec
 from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import InvalidInput
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.cluster import Cluster
-from zcluster.sim.disk import UNIT
-from zcluster.sim.network import PARTITIONS, Network, partition
-from zcluster.sim.operator import Operator
-from zcluster.sim.process import AMPLE_BYTES, Node, core_of
+from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import World
+from zcluster.sim.world.cluster import Cluster
+from zcluster.sim.world.disk import UNIT
+from zcluster.sim.world.network import PARTITIONS, Network, partition
+from zcluster.sim.world.operator import Operator
+from zcluster.sim.world.process import AMPLE_BYTES, Node, core_of
 from zcluster.storage.record import cluster_digest, find_frames
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, parse_segment_name
 
