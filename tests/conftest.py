@@ -65,7 +65,7 @@ def pytest_collection_finish() -> None:
 def preload_only_dependencies() -> Iterator[None]:
     """Workers import the packages that their program's modules use. Here those modules are all the tests, whose tools
     would cost each worker a second."""
-    from zcluster.tasks.shipping import description
+    from zcluster.shipping import description
 
     in_use = description.modules_in_use
     with pytest.MonkeyPatch.context() as patch:

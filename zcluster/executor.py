@@ -27,6 +27,7 @@ from zcluster.admin.local import LocalCluster
 from zcluster.api import Client, connect
 from zcluster.config import WORKERS_MAX
 from zcluster.errors import Closed, InvalidInput, Unpicklable, WrongType
+from zcluster.shipping.program import Program
 from zcluster.system.processors import usable_processors
 from zcluster.tasks.client.backend import TaskFuture, check_map_arguments
 from zcluster.tasks.client.pool import TaskPool
@@ -34,7 +35,6 @@ from zcluster.tasks.client.signatures import typed_map
 from zcluster.tasks.client.submitting_map import submitting_map
 from zcluster.tasks.options import TaskOptions
 from zcluster.tasks.protocol import Options
-from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker.fork_server import ForkServer, wants_fork
 

@@ -31,13 +31,13 @@ from zcluster.api import connect
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.executor import Executor
+from zcluster.shipping import payload
+from zcluster.shipping.pickling import arrays
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.protocol import CHUNK
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.pickling import arrays
-from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
 SHARED_BYTES_MIN: Final = 1 << 20

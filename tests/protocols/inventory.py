@@ -52,7 +52,7 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
         pickled=_paths(
             "actors api._reconnect apps executor joblib jobs.execute jobs.hooks jobs.host jobs.transitions mapreduce "
-            "services tasks"
+            "services shipping tasks"
         ),
         whole=_paths(
             "tasks.protocol tasks.queries mapreduce.codec.Codec "
@@ -65,7 +65,7 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/actors/connection.py",
         pickled=_paths(
             "actors.cluster actors.handle actors.monitor actors.pickling actors.sources services.backend.Reading "
-            "services.cluster services.handle tasks.shipping.payload tasks.shipping.pickling"
+            "services.cluster services.handle shipping.payload shipping.pickling"
         ),
         whole=_paths("actors.connection services.records"),
     ),
@@ -97,13 +97,13 @@ LOCAL = _paths(
     services.batching.Result services.batching.batching_of services.overview services.routing services.scaling
     tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
     tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
-    tasks.router tasks.running tasks.shared_files tasks.shipping.globals.changes tasks.shipping.globals.merging
-    tasks.shipping.program tasks.shipping.script tasks.shipping.selection tasks.shipping.setup.replay_plan
-    tasks.shipping.setup.scope tasks.shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
+    tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
+    shipping.program shipping.script shipping.selection shipping.setup.replay_plan
+    shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output
     """
 )
 """The places whose records and functions never leave their process."""
 
-PICKLING = _paths("actors api apps executor joblib jobs mapreduce services tasks")
+PICKLING = _paths("actors api apps executor joblib jobs mapreduce services shipping tasks")
 """The places that hand functions and classes of zcluster to a pickler."""

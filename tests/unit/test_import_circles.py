@@ -11,7 +11,9 @@ def imports():
     return grimp.build_graph("zcluster", exclude_type_checking_imports=False, cache_dir=None)
 
 
-@pytest.mark.parametrize("package", ["zcluster.client", "zcluster.tasks", "zcluster.machines", "zcluster.checker"])
+@pytest.mark.parametrize(
+    "package", ["zcluster.client", "zcluster.tasks", "zcluster.shipping", "zcluster.machines", "zcluster.checker"]
+)
 def test_package_has_no_import_circle(imports, package):
     modules = {package, *imports.find_descendants(package)}
     edges = {module: imports.find_modules_directly_imported_by(module) & modules for module in modules}

@@ -1,9 +1,14 @@
 """Import paths that a release offered still lead to the same objects."""
 
 import importlib
+import pickle
 import pkgutil
 
 import pytest
+
+from tests.protocols import recording
+from tests.protocols.inventory import PROTOCOLS
+from zcluster.shipping import inputs, program
 
 PATHS = {
     "zcluster.admin.executor:Executor": "zcluster:Executor",
@@ -23,3 +28,23 @@ def test_released_path_names_the_current_object(released):
 def test_adapter_modules_import_under_their_released_package():
     released, current = (importlib.import_module(f"zcluster.{name}.calls") for name in ("engines", "adapters"))
     assert released.__file__ == current.__file__
+
+
+def test_a_former_name_of_no_module_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("zcluster.tasks.shipping.missing")
+
+
+def test_actors_of_an_earlier_release_know_the_modules_that_pickles_name():
+    (actors,) = [protocol for protocol in PROTOCOLS if protocol.name == "actors"]
+    names = [line.split()[0] for line in recording.read(actors).splitlines() if line.startswith("zcluster.shipping.")]
+    values = [value for value in map(pkgutil.resolve_name, names) if callable(value)]
+    assert len(values) > 50
+    for value in (*values, inputs._load_joined):
+        data = pickle.dumps(value)
+        assert b"zcluster.tasks.shipping." in data, value
+        assert pickle.loads(data) is value
+
+
+def test_the_search_for_code_in_a_pickle_uses_the_pickled_name():
+    assert program._BY_VALUE in pickle.dumps(program.rebuild.make_function)

@@ -19,10 +19,10 @@ from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
+from zcluster.shipping.payload import load_exception
 from zcluster.system.ask import ask
 from zcluster.tasks import queries
 from zcluster.tasks.client.session import ROUTER_S
-from zcluster.tasks.shipping.payload import load_exception
 
 POLL_S_MIN: Final = 0.0005
 POLL_S_MAX: Final = 0.05

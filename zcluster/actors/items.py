@@ -29,8 +29,8 @@ from zcluster.actors.connection import (
 )
 from zcluster.client.shield import reentered, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
+from zcluster.shipping import payload
 from zcluster.tasks.protocol import RETURNED
-from zcluster.tasks.shipping import payload
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

@@ -28,14 +28,14 @@ from zcluster.actors.hosting.files import ActorFiles, Recipe
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
+from zcluster.shipping import payload
+from zcluster.shipping.pickling.copies import copying
+from zcluster.shipping.pickling.futures import Futures, collecting
+from zcluster.shipping.pickling.modules import is_importable
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import GRACE, KEYWORDS, NAME_MAX, Assignment, Options, TaskId
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.pickling.copies import copying
-from zcluster.tasks.shipping.pickling.futures import Futures, collecting
-from zcluster.tasks.shipping.pickling.modules import is_importable
-from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness, marks
 

@@ -42,6 +42,8 @@ from zcluster.actors.sender import Sender, flush_before_sending
 from zcluster.config import command, load_spec
 from zcluster.errors import Closed, Conflict, Error, LimitReached, NotSupported, WorkerDied, WrongType
 from zcluster.platform import peers
+from zcluster.shipping import payload
+from zcluster.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.system.ask import ask
 from zcluster.tasks import interrupt, queries
 from zcluster.tasks.client.backend import TaskBackend
@@ -49,8 +51,6 @@ from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import pop_flags
 from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.protocol import NAME_MAX, PYTHON, RETURNED, Options
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks.worker import startup
 from zcluster.text.formatting import plural
 from zcluster.transport import liveness

@@ -23,7 +23,7 @@ from zcluster.actors.handle import has_async_methods
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
-from zcluster.tasks.shipping.calls import run_coroutine
+from zcluster.shipping.calls import run_coroutine
 
 
 class HandedBack:

@@ -32,12 +32,12 @@ from zcluster.adapters.results import (
     with_inputs,
 )
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
+from zcluster.shipping import payload
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.protocol import NO_RERUN, Options
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.program import Program
 
 if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend

@@ -35,8 +35,8 @@ from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import require_workers
 from zcluster.release.keeping import keep
+from zcluster.shipping.setup import own_modules
 from zcluster.system import deployments
-from zcluster.tasks.shipping.setup import own_modules
 from zcluster.tasks.worker import fork_safety
 from zcluster.text.formatting import shorten
 

@@ -27,12 +27,12 @@ from zcluster.coordination.steps import is_outage
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs import host as job_host
 from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
+from zcluster.shipping.program import Program
 from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import backoff_s
 from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport
-from zcluster.tasks.shipping.program import Program
 from zcluster.text.escaping import escape, escape_lines
 
 if TYPE_CHECKING:

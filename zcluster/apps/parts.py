@@ -21,7 +21,7 @@ from zcluster.errors import InvalidInput
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.tasks.shipping.program import Program
+    from zcluster.shipping.program import Program
 
 T = TypeVar("T", bound=Callable[..., object])
 Kind = Literal["service", "consumer"]

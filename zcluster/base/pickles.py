@@ -1,7 +1,7 @@
 """Write pickles that stand alone: `pickle.loads` reads them in any process, without a runner's definitions.
 
 `dump_by_name` is the standard pickler, and `dump_with_code` is cloudpickle. Each takes an `Override` for the objects
-that its caller writes differently. Calls of tasks and actors use `tasks.shipping.pickling.pickler` instead.
+that its caller writes differently. Calls of tasks and actors use `shipping.pickling.pickler` instead.
 """
 
 from __future__ import annotations

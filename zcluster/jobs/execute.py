@@ -35,10 +35,10 @@ from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.run import Run, current
 from zcluster.jobs.transitions import FRESH_CLAIM, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.shipping.program import NAME_ATTRIBUTE
+from zcluster.shipping.setup.environment import working_directory
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
-from zcluster.tasks.shipping.program import NAME_ATTRIBUTE
-from zcluster.tasks.shipping.setup.environment import working_directory
 from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
 

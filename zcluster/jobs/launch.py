@@ -22,10 +22,10 @@ from zcluster.jobs import execute, hooks, host
 from zcluster.jobs.definition import Function, JobSpec
 from zcluster.jobs.execute import Target
 from zcluster.jobs.processes import OwnProcesses, Plan
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.protocol import GRACE, REPORT_DEATH
-from zcluster.tasks.shipping.program import Program
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -54,7 +54,7 @@ class Fork:
         max_jobs: int = 0,
         grace_s: float = 0,
     ) -> None:
-        from zcluster.tasks.shipping.unchanging import UnchangingProgram
+        from zcluster.shipping.unchanging import UnchangingProgram
         from zcluster.tasks.worker.fork_server import ForkServer
 
         self.workers = workers

@@ -21,8 +21,8 @@ from zcluster.jobs.journal import LOGGER, Journal
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.run import current
 from zcluster.jobs.transitions import Lost, Outcome, Raised, Write, is_final
+from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.tasks.shipping.payload import RemoteTraceback
 
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
 """`zcluster logs` sorts by the time."""

@@ -27,12 +27,12 @@ from zcluster.jobs import host, stacks
 from zcluster.jobs.execute import has_leaked
 from zcluster.jobs.journal import LOGGER
 from zcluster.platform import Wakeup, peers
+from zcluster.shipping.program import Program
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.client.printing import show_output
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.inbox import Task

@@ -13,8 +13,8 @@ import time
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Final
 
+from zcluster.shipping.payload import ATOMS
 from zcluster.tasks.client.chunks import size_for_duration
-from zcluster.tasks.shipping.payload import ATOMS
 
 TASK_S: Final = 0.5
 BATCH_BYTES_MAX: Final = 8 << 20

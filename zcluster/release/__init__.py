@@ -7,6 +7,7 @@ restarts a crashed child with the same release too.
     importer    the format of a snapshot, and importing from one
     keeping     taking this process's snapshot
     starting    starting a process with it
+    moved       the names that earlier releases had for modules that have moved since
 
 Modules keep their installed paths and use the installed bytecode while their files are unchanged. A snapshot has no
 name on disk, so nothing has to remove it.

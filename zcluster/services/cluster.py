@@ -20,11 +20,11 @@ from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Question, Reading
 from zcluster.services.gauge import HANDED_BACK, GaugeFile
 from zcluster.services.routing import RoutedCall, Target
+from zcluster.shipping.program import Program
 from zcluster.system import deployments
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.protocol import GRACE, Options
-from zcluster.tasks.shipping.program import Program
 
 if TYPE_CHECKING:
     from zcluster.apps.parts import Host

@@ -32,7 +32,7 @@ from zcluster.services.publishing import Publisher
 from zcluster.services.records import Counts, ServiceFigures, ServiceRecord
 from zcluster.services.release import UNUSED, Usage, release_of
 from zcluster.services.scaling import Scaler
-from zcluster.tasks.shipping.payload import RemoteTraceback
+from zcluster.shipping.payload import RemoteTraceback
 
 if TYPE_CHECKING:
     from zcluster.services.definition import Service

@@ -42,10 +42,10 @@ from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
+from zcluster.shipping import payload
+from zcluster.shipping.calls import Outcome, failed_call
 from zcluster.tasks import interrupt
 from zcluster.tasks.protocol import ENDED, PYTHON, RAISED, RETURNED
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.calls import Outcome, failed_call
 from zcluster.tasks.worker import startup
 
 if TYPE_CHECKING:

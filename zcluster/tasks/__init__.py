@@ -8,14 +8,14 @@ streaming of results. Tasks do not use consensus.
     pool.submit --SUBMIT--> queue, dispatcher --WORK--> inbox, limits --batch--> the call, in the program's own modules
        future  <--UPDATE---                  <--DONE---              <--results, output--
 
-There is one package for each process, and one for shipping code. Each opens with its own manual. Read in this order:
+There is one package for each process. Each opens with its own manual. Read in this order:
 
     protocol      the messages, and the records of tasks and results
     router/       what happens to a task: its states, the queue, retries, recovery
     client/       pools, futures and `map`; the client's side of the protocol
     worker/       the worker, its runners, and the zygote that forks them
-    shipping/     how functions, globals and set-up reach a runner, including how a changed global does
 
+How functions, globals and set-up reach a runner is the subject of `zcluster.shipping`, a package beside this one.
 Imports go from `client` to `worker` to `shipping`; the router imports none of the three. All may use these modules:
 
     options       the keywords of `Client.options`, and their checks
@@ -64,3 +64,7 @@ Guarantees:
   * A task with futures among its arguments waits in its client until they are done (`client.dependants`).
   * A task may wait for other tasks. It runs those that have not started itself, so even one worker never deadlocks.
 """
+
+from zcluster.release import moved
+
+moved.install()  # stored pickles name `zcluster.tasks.shipping`

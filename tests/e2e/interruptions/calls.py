@@ -331,7 +331,7 @@ class Task(Noting):
 class ChangedTask(Noting):
     """The function is new each time, so that it is pickled, and it has a future among its arguments."""
 
-    modules = ("zcluster.tasks.client", "zcluster.tasks.shipping.program")
+    modules = ("zcluster.tasks.client", "zcluster.shipping.program")
 
     def call(self, token):
         path = str(self.path)

@@ -19,12 +19,12 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
+from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.sender import LARGE_BYTES
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
-from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 
 DATA = p.Definition(b"data", b"x" * 100)
 

@@ -33,11 +33,11 @@ from tests.integration.tasks.test_shared_files import Block, change, shared_dire
 from tests.polling import until
 from zcluster.config import load_spec
 from zcluster.errors import Closed, TaskTimeout, Unpicklable, WorkerDied
+from zcluster.shipping import payload
 from zcluster.tasks import shared_files
 from zcluster.tasks.client import waiting
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
-from zcluster.tasks.shipping import payload
 
 Pair = namedtuple("Pair", "left right")
 LARGE = 200_000
@@ -480,7 +480,7 @@ def main():
     class Local:
         def answer(self): return 7
     # Each task gets a new runner, which has nothing that an earlier task has loaded.
-    from zcluster.tasks.shipping.program import Program
+    from zcluster.shipping.program import Program
     with TaskPool(load_spec(sys.argv[1]), Program(tasks_max=1)) as pool:
         rate, gate = 2, Future()
         costs = [pool.submit(lambda lines, _: lines[3].cost(), pool.submit(read, n), gate) for n in (4, 20_000)]

@@ -18,9 +18,9 @@ from zcluster import platform
 from zcluster.actors.hosting.worker import Actors
 from zcluster.base.types import MS
 from zcluster.platform import peers
+from zcluster.shipping.description import Startup
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.shipping.description import Startup
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.loop import Worker

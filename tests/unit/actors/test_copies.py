@@ -7,7 +7,7 @@ from multiprocessing.reduction import ForkingPickler
 import pytest
 
 from zcluster.actors.pickling import dump_arguments, load_arguments
-from zcluster.tasks.shipping import payload
+from zcluster.shipping import payload
 
 
 class Tensor:

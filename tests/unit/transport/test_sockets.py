@@ -78,7 +78,7 @@ def test_sockets_are_made_in_one_place() -> None:
     }  # their children use no inherited ZeroMQ socket
     # One spawns, the others only carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}
-    carriers = {f"tasks/shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
+    carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
     assert users == {"sim/prove.py", *carriers}
 

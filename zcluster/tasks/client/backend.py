@@ -14,9 +14,9 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from zcluster.errors import InvalidInput, WrongType
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.task_future import TaskFuture as TaskFuture  # noqa: PLC0414 part of this interface
 from zcluster.tasks.protocol import DEFAULT, Options
-from zcluster.tasks.shipping.program import Program
 
 T = TypeVar("T")
 

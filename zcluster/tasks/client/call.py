@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from zcluster.tasks.protocol import Buffers
 
 if TYPE_CHECKING:
-    from zcluster.tasks.shipping.definitions import PreparedCall
+    from zcluster.shipping.definitions import PreparedCall
 
 NOT_PREPARED: Final[Any] = None
 """Replaces `Call.prepared` when the call is done, to release the data of its context."""

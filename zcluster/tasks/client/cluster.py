@@ -10,6 +10,9 @@ from typing import Any, TypeVar
 from zcluster.client.shield import reentered, shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Closed, Error
+from zcluster.shipping.payload import NO_ARGUMENTS, dump_atoms
+from zcluster.shipping.pickling.futures import Futures
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.connection import Link
@@ -20,9 +23,6 @@ from zcluster.tasks.client.printing import show_output
 from zcluster.tasks.client.retirement import retire
 from zcluster.tasks.options import CLUSTER
 from zcluster.tasks.protocol import KEYWORDS, Options
-from zcluster.tasks.shipping.payload import NO_ARGUMENTS, dump_atoms
-from zcluster.tasks.shipping.pickling.futures import Futures
-from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
 T = TypeVar("T")

@@ -30,6 +30,7 @@ from zcluster.client import channel as channels
 from zcluster.client.shield import shielded
 from zcluster.config import CLIENT, ClusterSpec
 from zcluster.errors import Closed, Error
+from zcluster.shipping.payload import HANDED_OVER, load_if_urgent
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.callbacks import Callbacks
@@ -40,7 +41,6 @@ from zcluster.tasks.client.session import Session
 from zcluster.tasks.client.waiting import Dependant, WaitingCalls
 from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shared_files import ClientFiles
-from zcluster.tasks.shipping.payload import HANDED_OVER, load_if_urgent
 from zcluster.transport import liveness
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security

@@ -16,6 +16,9 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster.errors import Closed
+from zcluster.shipping.calls import Outcome
+from zcluster.shipping.pickling.futures import Futures
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import ClusterFuture
@@ -23,9 +26,6 @@ from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.client.waiting import Dependant
 from zcluster.tasks.protocol import AHEAD, RETURNED
 from zcluster.tasks.shared_files import InFile, SharedResult
-from zcluster.tasks.shipping.calls import Outcome
-from zcluster.tasks.shipping.pickling.futures import Futures
-from zcluster.tasks.shipping.program import Program
 
 UNBOUNDED: Final = (
     "tasks that wait for their inputs hold more than 1 GiB of arguments. `submit` does not block, because one of the "

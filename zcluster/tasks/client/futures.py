@@ -15,14 +15,14 @@ from typing import Any, Final, TypeVar
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.errors import Closed
+from zcluster.shipping import payload
+from zcluster.shipping.definitions import PreparedCall
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
 from zcluster.tasks.protocol import RETURNED, Buffers, TaskId
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
 

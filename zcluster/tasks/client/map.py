@@ -20,6 +20,9 @@ from typing import Any, Final, cast
 from zcluster.base.types import MS
 from zcluster.client.shield import interruptible, noting_handlers, shielded, witness
 from zcluster.errors import Error, Unpicklable
+from zcluster.shipping import payload
+from zcluster.shipping.pickling.futures import Futures
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.chunks import Chunker
@@ -27,9 +30,6 @@ from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
 from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED, Buffers
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.pickling.futures import Futures
-from zcluster.tasks.shipping.program import Program
 
 CHUNK_BYTES: Final = 4 << 20
 FIXED_CHUNK_BYTES: Final = 256 << 20

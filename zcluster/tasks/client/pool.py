@@ -11,13 +11,13 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed
+from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, RunningMap, TaskBackend, TaskFuture, check_map_arguments
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.printing import show_output_on_stderr
 from zcluster.tasks.client.progress import bar
 from zcluster.tasks.options import TaskOptions, apply_options
 from zcluster.tasks.protocol import DEFAULT, NO_RERUN
-from zcluster.tasks.shipping.program import Program
 
 P = ParamSpec("P")
 T = TypeVar("T")

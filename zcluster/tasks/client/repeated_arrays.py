@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from zcluster import platform
+from zcluster.shipping.pickling import arrays
 from zcluster.tasks.shared_files import private_copy, write_parts
-from zcluster.tasks.shipping.pickling import arrays
 
 
 @dataclass

@@ -18,12 +18,12 @@ from typing import Final
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.log import LOGGER
+from zcluster.shipping.definitions import Kind
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.loan import Loans, is_loanable
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.shared_files import ClientFiles
-from zcluster.tasks.shipping.definitions import Kind
 from zcluster.tasks.worker import runner
 
 ROUTER: Final = 0

@@ -25,9 +25,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from zcluster.client.channel import futures_lock
 from zcluster.client.shield import interruptible, shielded
+from zcluster.shipping import payload
+from zcluster.shipping.pickling.futures import reduce_future
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
-from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.pickling.futures import reduce_future
 
 if TYPE_CHECKING:
     from zcluster.tasks.client.callbacks import Callbacks

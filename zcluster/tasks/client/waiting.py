@@ -14,10 +14,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zcluster.base.types import NEVER, Nanoseconds
+from zcluster.shipping.calls import Outcome
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.inputs import Inputs
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
-from zcluster.tasks.shipping.calls import Outcome
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
 """With this many bytes in waiting calls, a program waits before it submits further dependants."""

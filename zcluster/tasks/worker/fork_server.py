@@ -33,7 +33,7 @@ from zcluster.platform import peers
 from zcluster.tasks.worker import runner, zygote
 
 if TYPE_CHECKING:
-    from zcluster.tasks.shipping.program import Program
+    from zcluster.shipping.program import Program
 
 
 def wants_fork(mp_context: object) -> bool:

@@ -28,6 +28,7 @@ from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from zcluster import platform
+from zcluster.shipping.setup import log_channel
 from zcluster.tasks import interrupt
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import failed_run
@@ -46,14 +47,13 @@ from zcluster.tasks.protocol import (
 )
 from zcluster.tasks.running import RunningTask, worker_of
 from zcluster.tasks.shared_files import RunnerFiles
-from zcluster.tasks.shipping.setup import log_channel
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import startup
 from zcluster.tasks.worker.runner_protocol import Batch, BatchProgress, BatchResults, Buffers, encode, send
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.tasks.shipping.namespace import Namespace
+    from zcluster.shipping.namespace import Namespace
 
 PREPARE_NS: Final = 60_000_000_000
 """Time that imports and the initializer may take, in addition to the timeout of the task that needs them."""
@@ -252,7 +252,7 @@ class Runner:
 
     def _report_failure(self, task_id: TaskId, status: int, payload: bytes) -> None:
         """Send the worker the exception and traceback as text; see `failures`."""
-        from zcluster.tasks.shipping.payload import exception_texts
+        from zcluster.shipping.payload import exception_texts
 
         client, number = task_id.client, task_id.number
         failed_calls = self._namespace.chunk_failures
@@ -382,7 +382,7 @@ def main(
         environment: variables that name the cluster.
         socket_directory: the cluster's, for direct answers; empty if there are none.
     """
-    from zcluster.tasks.shipping import description
+    from zcluster.shipping import description
 
     global inside, record, _worker, _namespace
     inside, record, _worker = True, RunningTask(record_file), connection
@@ -390,7 +390,7 @@ def main(
     if not settings.fork_address:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     _open_streams()
-    from zcluster.tasks.shipping.namespace import Namespace
+    from zcluster.shipping.namespace import Namespace
 
     description.prepare_runner(program)
     namespace = _namespace = Namespace(program)

@@ -15,7 +15,7 @@ from zcluster import platform
 from zcluster.transport.marks import is_foreign
 
 if TYPE_CHECKING:
-    from zcluster.tasks.shipping.description import Startup
+    from zcluster.shipping.description import Startup
 
 worker_name = ""  # for example "n1.w2"
 directory = ""  # of the worker's cluster

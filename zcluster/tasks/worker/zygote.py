@@ -378,7 +378,7 @@ class Template(Forker):
     """
 
     def __init__(self, connection: socket.socket, program: bytes, left_out: list[str] | None) -> None:
-        from zcluster.tasks.shipping import description
+        from zcluster.shipping import description
 
         super().__init__()
         self._connection = connection
@@ -401,8 +401,8 @@ class Template(Forker):
         sys.exit(EXIT_IDLE)
 
     def _import_modules(self) -> None:
-        from zcluster.tasks.shipping.namespace import modules_to_preload, use_path
-        from zcluster.tasks.shipping.setup.preparation import fatal_imports
+        from zcluster.shipping.namespace import modules_to_preload, use_path
+        from zcluster.shipping.setup.preparation import fatal_imports
 
         if self._uses_exec:
             return
@@ -592,7 +592,7 @@ def fork_early(path: str) -> socket.socket:
 
 
 def _serve(listener: socket.socket) -> None:
-    importlib.import_module("zcluster.tasks.shipping.namespace")  # once for all runners
+    importlib.import_module("zcluster.shipping.namespace")  # once for all runners
     importlib.import_module("multiprocessing.resource_tracker")
     gc.freeze()
     gc.enable()

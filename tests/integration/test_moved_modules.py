@@ -1,0 +1,27 @@
+"""A moved module is loaded once, whichever of its names a process imports first."""
+
+import subprocess
+import sys
+
+import pytest
+
+FIRST_IMPORT = """
+import importlib, sys
+if sys.argv[1] == "snapshot":
+    from zcluster.release.keeping import keep
+    keep()
+first, second = map(importlib.import_module, sys.argv[2:])
+assert first is second and first.__spec__.name == first.__name__
+"""
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
+        "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
+        "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
+    ],
+)
+def test_former_and_current_name_give_one_module_in_a_new_process(arguments):
+    subprocess.run([sys.executable, "-c", FIRST_IMPORT, *arguments.split()], check=True)

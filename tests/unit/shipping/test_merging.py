@@ -1,0 +1,53 @@
+"""A runner's changes to a global are combined with the program's."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from zcluster.shipping.globals.merging import alike, merge, refill
+from zcluster.shipping.pickling.placeholders import Unavailable
+
+
+@pytest.mark.parametrize(
+    ("base", "ours", "theirs", "merged"),
+    [
+        ({"n": 0}, {"n": 0, "model": 1}, {"n": 1}, {"n": 1, "model": 1}),
+        ({"a": 1, "b": 1}, {"a": 1}, {"b": 1, "c": 1}, {"c": 1}),
+        ({"in": {"n": 0}}, {"in": {"n": 0, "m": 1}}, {"in": {"n": 1}}, {"in": {"n": 1, "m": 1}}),
+        ({"n": 0}, {"n": 5}, {"n": 1}, {"n": 1}),
+        ({"n": 1}, {"n": 1, "m": 1}, {"n": 1.0}, {"n": 1.0, "m": 1}),
+        ([1], [1, "ours"], [1, 2], [1, "ours", 2]),
+        ([1, 2], ["ours", 2], [1, 3], ["ours", 3]),
+        ([1, 2], [1, 2, "ours"], [], ["ours"]),
+        ({1, 2}, {1, 3}, {1, 2, 4}, {1, 3, 4}),
+        (SimpleNamespace(n=0), SimpleNamespace(n=0, m=1), SimpleNamespace(n=1), SimpleNamespace(n=1, m=1)),
+    ],
+)
+def test_both_changes_are_kept(base: Any, ours: Any, theirs: Any, merged: Any) -> None:
+    assert repr(merge(ours, base, theirs)) == repr(merged)
+
+
+def test_the_initializer_wins_a_conflict() -> None:
+    assert merge({"a": 5, "b": 0}, {"a": 0, "b": 0}, {"a": 1, "b": 1}, keep_ours=True) == {"a": 5, "b": 1}
+
+
+def test_unchanged_parts_stay_the_same_objects() -> None:
+    ours = {"log": [], "file": object(), "n": 0}
+    log, file = ours["log"], ours["file"]
+    assert refill(ours, merge(ours, ours, {"log": [], "file": Unavailable("open"), "n": 1})) is ours
+    assert (ours["log"] is log, ours["file"] is file, ours["n"]) == (True, True, 1)
+
+
+def test_cycles_end() -> None:
+    def ring(number: int) -> dict[str, Any]:
+        made: dict[str, Any] = {"n": number}
+        made["self"] = made
+        return made
+
+    assert alike(ring(0), ring(0))
+    merged = merge(ring(0), ring(0), ring(1))
+    assert merged["n"] == 1
+    assert merged["self"] is merged

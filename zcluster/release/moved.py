@@ -1,0 +1,92 @@
+"""Keep the former names of moved modules working.
+
+A pickle names each class and function by its module, so a move affects both directions:
+
+  * Reading. Stored pickles, such as the recipes of named actors, hold former names. After `install`, importing a former
+    name gives the very module that the current name gives.
+  * Writing. An actor of an earlier release may still be running, and knows only the former names. A module whose
+    classes or functions may be sent to an actor ends with a call of `keep_pickled_names`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import FunctionType, ModuleType
+
+TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` takes longer than this module
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+MOVES = {
+    "zcluster.tasks.shipping": "zcluster.shipping",
+}
+"""The current name for each former name. The entry of a package also covers the modules in it."""
+_FORMER_NAMES = {current: former for former, current in MOVES.items()}
+
+
+def install() -> None:
+    """Make the former names importable. Each package that a module has left calls this in its `__init__`."""
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)  # any other finder would load a second copy from the moved package's path
+
+
+def keep_pickled_names(module_name: str) -> None:
+    """Make pickles name the classes and functions of a moved module as they did before the move.
+
+    Args:
+        module_name: the current name of the calling module, which must have defined everything by now.
+    """
+    former_name = _translate(module_name, _FORMER_NAMES)
+    assert former_name is not None, f"{module_name} is not in MOVES"
+    module = sys.modules[module_name]
+    # Pickling looks the former name up. Register it now, so that no import has to run in the middle of a call.
+    importlib.import_module(former_name.rpartition(".")[0])
+    sys.modules[former_name] = module
+    for value in vars(module).values():
+        _set_module(value, module_name, former_name)
+
+
+def _set_module(value: object, current_name: str, former_name: str) -> None:
+    """Change the `__module__` of a function, or of a class and its methods, if the moved module has defined it."""
+    if not isinstance(value, type | FunctionType) or value.__module__ != current_name:
+        return
+    value.__module__ = former_name
+    if isinstance(value, type):
+        for member in vars(value).values():
+            _set_module(member, current_name, former_name)
+
+
+def _translate(name: str, table: dict[str, str]) -> str | None:
+    """Return a module's other name, or None if the table has neither the module nor a package above it."""
+    for known, other in table.items():
+        if name == known or name.startswith(f"{known}."):
+            return other + name.removeprefix(known)
+    return None
+
+
+class _Finder:
+    """The entry of `sys.meta_path` that answers for former names."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        current_name = _translate(name, MOVES)
+        if current_name is None:
+            return None
+        return ModuleSpec(name, _AliasLoader(current_name))  # type: ignore[arg-type]  # no ABC: slow import
+
+
+class _AliasLoader:
+    """Loads a former name: it imports the current module, and puts that in place of the empty one that Python makes."""
+
+    def __init__(self, current_name: str) -> None:
+        self._current_name = current_name
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        importlib.import_module(self._current_name)  # now, while other threads cannot see the empty module yet
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = sys.modules[self._current_name]
+
+
+_FINDER = _Finder()

@@ -1,0 +1,230 @@
+"""Run one task: unpickle its arguments, call its function, and pickle the result or the exception.
+
+Anything that a task raises becomes its outcome, including `SystemExit` and `MemoryError`. So does a result that cannot
+be pickled.
+
+A task with the `CHUNK` flag is several calls of one function. They succeed or fail separately and share nothing: their
+arguments are pickled separately (`payload.Separate`), and each result is pickled before the next call begins
+(`payload.PickledResult`). Immutable values need neither.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Final, NamedTuple, TypeVar
+
+from zcluster.errors import Unpicklable
+from zcluster.shipping.payload import (
+    ALONE,
+    ATOMS,
+    NO_ARGUMENTS,
+    NONE,
+    DumpByValue,
+    PickledResult,
+    Singles,
+    depends_on_runner,
+    dump,
+    dump_by_value,
+    dump_exception,
+    dump_parts,
+    load,
+)
+from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.interrupt import Interrupted
+from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, Buffers
+from zcluster.tasks.shared_files import RunnerFiles
+from zcluster.transport import liveness
+
+T = TypeVar("T")
+
+
+class Outcome(NamedTuple):
+    """How a call has ended, in the form in which that is sent. `payload.outcome` decodes it."""
+
+    status: int  # see `protocol`
+    data: bytes
+    buffers: Buffers
+
+
+class ChunkResult(NamedTuple):
+    """The result of a task that consists of several calls."""
+
+    duration_ns: int
+    results: list[Any]  # None for a call that has failed
+    failures: dict[int, bytes]  # by the index of the call, from `payload.dump_exception`
+
+
+_new_tuple: Final = tuple.__new__  # takes half the time of a named tuple's constructor
+_RETURNED_NONE: Final = Outcome(RETURNED, NONE, None)
+_atoms = set(ATOMS)
+
+
+def _divert_running_chunks() -> None:
+    """In a forked child, send the next result of a chunk to `_preserve`, which exits. A check for each call is slow."""
+    global _atoms
+    _atoms.clear()
+    _atoms = set(ATOMS)
+
+
+os.register_at_fork(after_in_child=_divert_running_chunks)
+
+
+def run_call(
+    function: Callable[..., Any],
+    data: bytes,
+    buffers: Buffers,
+    flags: int,
+    dump_by_value: DumpByValue = dump_by_value,
+    files: RunnerFiles | None = None,
+    chunk_failures: list[bytes] | None = None,
+    reload: Callable[[], Any] | None = None,
+) -> Outcome:
+    """Call the function with the pickled arguments. Never raises.
+
+    Args:
+        files: where large arguments may be, and where a large result may go.
+        chunk_failures: receives the failures of a chunk's calls, which the status does not show.
+        reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
+    """
+    forks = liveness.forks
+    try:
+        arguments: Any = () if data == NO_ARGUMENTS else _load_arguments(data, buffers, files)
+        if flags & CHUNK:
+            if reload is not None and len(arguments) == 1:  # neither ALONE nor ONE_CALLABLE
+                function = partial(_call_reloaded, reload)
+            chunk = run_chunk(function, arguments[0], dump_by_value, ALONE in arguments[1:])
+            value: Any = tuple(chunk)  # unpickles without an import
+            if chunk_failures is not None:
+                chunk_failures += chunk.failures.values()
+        elif flags & KEYWORDS:
+            value = function(*arguments[0], **arguments[1])
+        else:
+            value = function(*arguments)
+        if type(value) is CoroutineType:
+            value = run_coroutine(value)
+    except BaseException as error:
+        if liveness.forks != forks:
+            exit_fork(error)
+        return failed_call(error, dump_by_value)
+    if liveness.forks != forks:
+        exit_fork()
+    if value is None:
+        return _RETURNED_NONE
+    del arguments  # their memory may be needed for the result
+    try:
+        data, views = dump_parts(value, dump_by_value)
+        if views is None:
+            return _new_tuple(Outcome, (RETURNED, data, None))
+        reference = None if files is None else files.keep([data, *views], depends_on_runner(data))
+        if reference is None:
+            return Outcome(RETURNED, b"", [data, *map(bytes, views)])
+        return Outcome(RETURNED, reference, None)
+    except BaseException as error:
+        if flags & CHUNK:
+            return Outcome(RETURNED, *dump(tuple(_without_unpicklable(chunk, dump_by_value)), dump_by_value))
+        return failed_call(_unpicklable(value, error))
+
+
+def _call_reloaded(reload: Callable[[], Any], *arguments: Any) -> Any:
+    return reload()(*arguments)
+
+
+def _load_arguments(data: bytes, buffers: Buffers, files: RunnerFiles | None) -> Any:
+    if files is not None and data.startswith(REFERENCE):
+        buffers = files.take(data)
+    return pickle.loads(data) if buffers is None else load(data, buffers)
+
+
+def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value) -> Outcome:
+    """Return the outcome of a task that raised `error`."""
+    return Outcome(RAISED, _failure(error, dump_by_value), None)
+
+
+def run_chunk(
+    function: Callable[..., Any], items: Iterable[tuple[Any, ...]], dump_by_value: DumpByValue, alone: bool = False
+) -> ChunkResult:
+    """Call the function once for each item. Raises: Interrupted.
+
+    Args:
+        alone: there is only one call, so no other call can change its result.
+    """
+    results: list[Any] = []
+    failures: dict[int, bytes] = {}
+    began, atoms, forks = time.monotonic_ns(), _atoms, liveness.forks
+    remaining = iter(items.items if isinstance(items, Singles) else items)
+    while True:
+        try:
+            if isinstance(items, Singles):
+                for argument in remaining:
+                    value = function(argument)
+                    results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
+            # Iterating may unpickle the arguments, and a failure of that belongs to the call.
+            for arguments in remaining:
+                value = function(*arguments)
+                results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
+            return ChunkResult(time.monotonic_ns() - began, results, failures)
+        except Interrupted:
+            raise
+        except BaseException as error:
+            if liveness.forks != forks:
+                exit_fork(error)
+            failures[len(results)] = _failure(error, dump_by_value)
+            results.append(None)
+
+
+def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool, forks: int) -> Any:
+    """Return the result in a form that later calls cannot change. Raises: Unpicklable; a coroutine's exception."""
+    if type(value) is CoroutineType:
+        value = run_coroutine(value)
+    if liveness.forks != forks:
+        exit_fork()
+    if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
+        return value
+    try:
+        return PickledResult(value, dump_by_value)
+    except Exception as error:
+        raise _unpicklable(value, error) from error
+
+
+def _without_unpicklable(chunk: ChunkResult, dump_by_value: DumpByValue) -> ChunkResult:
+    """Turn each result that cannot be pickled into a failure, and keep the others."""
+    for index, value in enumerate(chunk.results):
+        try:
+            dump(value, dump_by_value)
+        except BaseException as error:
+            chunk.failures[index] = _failure(_unpicklable(value, error), dump_by_value)
+            chunk.results[index] = None
+    return chunk
+
+
+def _unpicklable(value: Any, error: BaseException) -> Unpicklable:
+    is_generator = isinstance(value, GeneratorType | AsyncGeneratorType)
+    advice = ". To get its items, use client.iterate(function, ...), or return a list" if is_generator else ""
+    failure = Unpicklable(f"the result of the task (a {type(value).__name__}) cannot be pickled: {error}{advice}")
+    failure.__cause__ = error
+    return failure
+
+
+def _failure(error: BaseException, dump_by_value: DumpByValue) -> bytes:
+    # The first frame of the traceback is zcluster's and means nothing to the user.
+    if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
+        error.__traceback__ = error.__traceback__.tb_next
+    return dump_exception(error, dump_by_value)
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine to completion in an event loop of its own, as `asyncio.run` does."""
+    import asyncio  # slow to import, and most programs have no such tasks
+
+    if asyncio._get_running_loop() is None:
+        return asyncio.run(coroutine)
+    # A coroutine is waiting for a nested task and runs it itself, but a thread can run only one loop.
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, coroutine).result()

@@ -1,0 +1,81 @@
+"""Find the importable name of an object that the program's globals refer to.
+
+    from settings import CONFIG       in a runner the global is `settings.CONFIG` too, and not a second dictionary
+    from random import random         a method of the module's own generator, which differs between processes
+
+Only names that an import provides count. An object that the program has put into a module is sent by value.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from typing import Any, Final
+
+from zcluster.shipping import script
+from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.modules import BOUND_METHODS, exported_method, goes_by_value
+from zcluster.shipping.pickling.value_types import PLAIN
+
+_BY_VALUE: Final = PLAIN | {tuple, frozenset, types.ModuleType, types.FunctionType}
+
+
+class Exports:
+    """An index of the globals of the program's own modules, and of the libraries that its script imports from.
+
+    Attributes:
+        own: id -> name, of the objects that the program's own modules create when they are imported.
+    """
+
+    def __init__(self) -> None:
+        self.own: dict[int, GlobalName] = {}
+        self._libraries: dict[int, list[GlobalName]] = {}
+        self._indexed: set[str] = set()
+        self._mentioned: set[str] = set()
+        self._assigned: set[str] = set()
+
+    def scan(self, own_modules: set[str]) -> None:
+        """Index the libraries again."""
+        source, main = script.current(), vars(sys.modules["__main__"]).copy()
+        self._libraries, self._indexed = {}, set(own_modules)
+        self._mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
+        self._mentioned |= source.mentioned
+        self._assigned = {path[-1] for path in source.assigned}
+        for module in source.imported:
+            self._index(module)
+        for value in main.values():
+            if type(value) is types.ModuleType:
+                self._index(value.__name__)
+            elif type(value) is types.FunctionType and not source.body:
+                self._mentioned |= analyze(value.__code__).names
+
+    def _index(self, name: str) -> None:
+        if name not in self._indexed and not goes_by_value(name):
+            self._indexed.add(name)
+            for attribute, value in list(getattr(sys.modules[name], "__dict__", {}).items()):
+                if type(value) not in _BY_VALUE and attribute[:2] != "__" and attribute != "_":
+                    self._libraries.setdefault(id(value), []).append(GlobalName(name, attribute))
+
+    def name_of(self, value: Any) -> GlobalName | None:
+        """Return the name under which a runner can import the value, or None."""
+        kind = type(value)
+        if kind in _BY_VALUE or issubclass(kind, type):
+            return None
+        if kind in BOUND_METHODS:
+            return exported_method(value)
+        if str(kind.__module__).startswith(("multiprocessing", "zcluster")):
+            return None  # these stay shared with the program
+        name = self.own.get(id(value))
+        if name is not None and _holds(name, value):
+            return name
+        if kind.__module__ not in self._indexed and kind.__module__ != "builtins":
+            self._index(str(kind.__module__))
+        for name in self._libraries.get(id(value), ()):
+            if name.variable in self._mentioned and name.variable not in self._assigned and _holds(name, value):
+                return name
+        return None
+
+
+def _holds(name: GlobalName, value: Any) -> bool:
+    return getattr(sys.modules.get(name.module), "__dict__", {}).get(name.variable) is value

@@ -1,0 +1,173 @@
+"""Merge the program's change to a value with the changes that a runner has made to its own copy.
+
+    base     {"submitted": 0}                       the value that was sent before
+    ours     {"submitted": 0, "model": "loaded"}    the runner's copy, after its initializer
+    theirs   {"submitted": 1}                       the value that is being sent
+    merged   {"submitted": 1, "model": "loaded"}
+
+Parts that the program did not change remain the runner's own objects.
+"""
+
+from __future__ import annotations
+
+import _thread
+import collections
+import io
+import itertools
+import types
+from typing import Any, Final
+
+from zcluster.shipping.pickling.placeholders import is_unavailable
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance
+
+_LOCKS: Final = (_thread.LockType, _thread.RLock)
+_DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
+
+
+def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) -> bool:
+    """Return whether two values have the same content. A placeholder in `new` matches any object."""
+    kind = type(old)
+    if old is new:
+        return True
+    if is_unavailable(new):
+        return kind not in PLAIN and old is not ABSENT
+    if kind is not type(new) or old is ABSENT or new is ABSENT:
+        return False
+    if kind in PLAIN:
+        return bool(old == new or (old != old and new != new))  # noqa: PLR0124
+    if kind in _LOCKS or isinstance(old, io.TextIOWrapper):
+        return True
+    if kind is types.ModuleType or isinstance(old, type):
+        return _is_same_definition(old, new)
+    seen = {} if seen is None else seen
+    if (id(old), id(new)) in seen:
+        return True
+    seen[id(old), id(new)] = old, new  # keeps temporary parts alive, so that their ids stay unique
+    try:
+        if kind in (set, frozenset) and old == new:
+            return True
+        old_parts, new_parts = _parts(old), _parts(new)
+    except Exception:
+        return False
+    return len(old_parts) == len(new_parts) and all(map(alike, old_parts, new_parts, itertools.repeat(seen)))
+
+
+def _is_same_definition(old: Any, new: Any) -> bool:
+    """Match classes by name: one that a module creates without an importable name arrives as a second class."""
+    if not isinstance(old, type) or old.__module__ == "__main__":
+        return False
+    return (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
+
+
+def _parts(value: Any) -> list[Any]:
+    kind = type(value)
+    if kind in (list, tuple):
+        return list(value)
+    if kind is dict:
+        return [*value, *value.values()]
+    if kind in (set, frozenset):
+        return sorted(value, key=lambda member: type(member).__qualname__)
+    if kind in (bytearray, memoryview):
+        return [bytes(value)]
+    if kind is types.FunctionType:
+        code = value.__code__
+        cells = [cell.cell_contents for cell in value.__closure__ or ()]
+        return [code.co_qualname, code.co_code, code.co_names, code.co_consts, value.__defaults__, *cells]
+    if kind is types.CodeType:
+        return [value.co_code, value.co_names, value.co_consts]
+    if kind is types.MethodType:
+        return [value.__func__, value.__self__]
+    if kind in (classmethod, staticmethod):
+        return [value.__func__]
+    if kind is property:
+        return [value.fget, value.fset, value.fdel]
+    if kind is types.MappingProxyType:
+        return [dict(value)]
+    reduced = value.__reduce_ex__(4)
+    if isinstance(reduced, str):
+        return [reduced]
+    return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
+
+
+def merge(ours: Any, base: Any, theirs: Any, keep_ours: bool = False) -> Any:
+    """Return `theirs` with the changes of `ours`, or `ours` if the program has changed nothing. Modifies `theirs`.
+
+    Args:
+        keep_ours: where both sides have changed the same part, the runner's change wins instead of the program's.
+    """
+    return _Merge(keep_ours).value(ours, base, theirs)
+
+
+class _Merge:
+    def __init__(self, keep_ours: bool) -> None:
+        self._keep_ours = keep_ours
+        self._visited: set[int] = set()
+
+    def value(self, ours: Any, base: Any, theirs: Any) -> Any:
+        if id(theirs) in self._visited or (base is theirs and type(theirs) is type(ours) and not is_frozen(theirs)):
+            return theirs  # merged already, or another global, which is merged under its own name
+        if alike(base, theirs) or alike(ours, theirs):
+            return ours
+        kind = type(theirs)
+        if kind is type(ours) is type(base) and not is_frozen(theirs):
+            self._visited.add(id(theirs))
+            if kind in _DICTIONARIES and all(map(is_frozen, theirs)):
+                return self._mapping(ours, base, theirs)
+            if kind is list:
+                return self._list(ours, base, theirs)
+            if kind is set and all(map(is_frozen, theirs)):
+                added, removed = ours - base, base - ours
+                theirs.difference_update(removed)
+                theirs.update(added)
+                return theirs
+            if is_plain_instance(theirs):
+                self._mapping(vars(ours), vars(base), vars(theirs))
+                return theirs
+            self._visited.discard(id(theirs))
+        return ours if self._keep_ours and not alike(base, ours) else theirs
+
+    def _mapping(self, ours: dict[Any, Any], base: dict[Any, Any], theirs: dict[Any, Any]) -> dict[Any, Any]:
+        for key in [*theirs, *(key for key in ours if key not in theirs)]:
+            merged = self.value(ours.get(key, ABSENT), base.get(key, ABSENT), theirs.get(key, ABSENT))
+            if merged is ABSENT:
+                theirs.pop(key, None)
+            else:
+                theirs[key] = merged
+        return theirs
+
+    def _list(self, ours: list[Any], base: list[Any], theirs: list[Any]) -> list[Any]:
+        known = len(base)
+        if alike(base, theirs[:known]):  # the program has appended
+            theirs[:known] = ours
+        elif len(ours) == known == len(theirs):
+            theirs[:] = map(self.value, ours, base, theirs)
+        elif alike(base, ours[:known]):
+            theirs += ours[known:]
+        elif self._keep_ours:
+            return ours
+        return theirs
+
+
+def refill(target: Any, source: Any) -> Any:
+    """Give `target` the content of `source`, so that all references to it see the change.
+
+    Returns: `target`, or `source` if an object of this type cannot be changed in place.
+    """
+    if target is source or type(target) is not type(source) or is_frozen(target):
+        return source
+    if isinstance(target, dict | set):
+        target.clear()
+        target.update(source)
+    elif isinstance(target, list | bytearray | collections.deque):
+        target.clear()
+        target.extend(source)
+    elif type(target).__name__ == "ndarray":
+        if (target.shape, target.dtype) != (source.shape, source.dtype) or not target.flags.writeable:
+            return source
+        target[...] = source
+    elif not is_plain_instance(target):
+        return source
+    if hasattr(target, "__dict__"):
+        vars(target).clear()
+        vars(target).update(vars(source))
+    return target

@@ -1,0 +1,630 @@
+"""Pickle each global of a program as a definition, and pickle it again when it has changed.
+
+    rate = 2                               a `Variable`: its definition, and a detector for its changes
+    def price(n): return n * rate          a `Variable` that reads `rate`
+
+At each submit that misses the fast path, `scan` notes which functions and classes exist, and under which names objects
+are known. `collect` then follows what the submitted function reads, and pickles what is new or has changed. Big data is
+left out unless a submitted function reads it by name.
+
+Not here: the submitted function itself (`program`), and the receiving end (`binding`).
+Threads: every method but `dump_by_value` and `may_name_own_code` runs under the lock of `program`.
+"""
+
+from __future__ import annotations
+
+import builtins
+import itertools
+import os
+import pickle
+import sys
+import time
+import types
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from zcluster.errors import Unpicklable
+from zcluster.shipping import payload, script
+from zcluster.shipping.definitions import MAIN, SERIAL_BYTES, UNNAMED, GlobalName, Kind, pack
+from zcluster.shipping.globals.aliases import Aliases
+from zcluster.shipping.globals.changes import (
+    ChangeDetector,
+    EntriesSnapshot,
+    PickleSnapshot,
+    Snapshot,
+    is_long_and_plain,
+    snapshot,
+)
+from zcluster.shipping.globals.exports import Exports
+from zcluster.shipping.globals.reach import HARMLESS_MODULES, is_reflective, names_in_strings, track_code
+from zcluster.shipping.globals.references import Scattered, being_recorded, recording
+from zcluster.shipping.pickling import arrays, rebuild
+from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.modules import (
+    exported_method,
+    globals_of,
+    goes_by_value,
+    is_importable,
+    module_name,
+    registered_modules,
+)
+from zcluster.shipping.pickling.pickler import ARGUMENT, FINGERPRINT, GLOBAL, Contents, Pickler, Root
+from zcluster.shipping.pickling.placeholders import (
+    FORK,
+    REMEDY,
+    Unavailable,
+    is_unavailable,
+    unavailable_class,
+    warn,
+)
+from zcluster.shipping.pickling.plain import BoundedFile, Evaluated, Keep, TooBig, is_being_changed, plain_pickle
+from zcluster.shipping.pickling.rebuild import Reference
+from zcluster.shipping.pickling.value_types import ABSENT, CLASS_CACHES, CONTAINERS, PLAIN, is_frozen
+from zcluster.tasks.protocol import Definition
+
+if TYPE_CHECKING:
+    from zcluster.shipping.globals.inherited import Inheritance
+
+LIGHT_BYTES_MAX: Final = 64 << 10
+LIGHT_ITEMS_MAX: Final = 2000
+"""Data within these limits is sent even if no submitted function reads it by name."""
+MODERATE_BYTES_MAX: Final = 1 << 20
+"""The corresponding limit for tasks that use reflection, and for the content of an imported object."""
+ATTEMPTS: Final = 50
+"""How often to try pickling data that another thread keeps changing."""
+
+_NEVER_NOTED: Final = (types.ModuleType, types.BuiltinFunctionType, Unavailable)
+_OPAQUE_LIBRARIES: Final = ("sys", "os", "builtins", "posix")
+
+
+class Variable:
+    """A global of the program, as it was when it was last checked.
+
+    Attributes:
+        serial: stays the same as long as the global is the same object.
+        definition: None for the name of a builtin, which the runner has too.
+        reads: the other globals that it needs.
+        referred: the globals that its pickle refers to, each with the value that it had then.
+        closed: it gives access to nothing that can change.
+        reflective: its code may look globals up without naming them.
+        left_out: it was not sent, because it is big.
+        outdated: it must be pickled again; see `aliases`.
+        handles: the scattered values in it.
+    """
+
+    __slots__ = (
+        *("closed", "definition", "handles", "left_out", "outdated", "reads", "referred", "reflective", "serial"),
+        *("value", "detector"),
+    )
+
+    def __init__(self, value: Any, serial: int) -> None:
+        self.value = value
+        self.serial = serial
+        self.definition: Definition | None = None
+        self.reads: tuple[GlobalName, ...] = ()
+        self.detector = ChangeDetector()
+        self.referred: dict[GlobalName, Any] = {}
+        self.closed = True
+        self.left_out = self.outdated = self.reflective = False
+        self.handles: tuple[Scattered, ...] = ()
+
+    def unchanged(self, with_big: bool) -> bool:
+        if self.outdated or not self.detector.unchanged():
+            return False
+        if any(globals_of(module).get(name) is not value for (module, name), value in self.referred.items()):
+            return False
+        return not with_big or self.detector.big_unchanged()
+
+
+class Variables:
+    """The globals of one program.
+
+    Attributes:
+        modules: for each module that is sent by value, the `id` of each global's value at the last scan.
+        names: the name under which a global is known, by the `id` of its value.
+        functions: the globals that are functions or classes.
+        wanted: the globals that a submitted function has read.
+        others: the names of the modules that are sent by value, without `__main__`.
+        stored: the globals that functions assign.
+        inheritance: set if the runners are forks of the program.
+    """
+
+    def __init__(self) -> None:
+        self.modules: dict[str, dict[str, int]] = {MAIN: {}}
+        self.names: dict[int, GlobalName] = {}
+        self.functions: dict[GlobalName, None] = {}
+        self.wanted: dict[GlobalName, None] = {}
+        self._prefix = os.urandom(8)
+        self._numbers = itertools.count(1)
+        self.others: list[bytes] = []
+        self.stored: set[GlobalName] = set()
+        self.exports = Exports()
+        self.inheritance: Inheritance | None = None
+        self._aliases = Aliases(self._snapshot)
+        self._inherited: dict[GlobalName, Variable] = {}
+        self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether its size is moderate)
+        self._compared: set[GlobalName] = set()  # compared with their big data during this submit
+        self._unsettled = False  # a variable became outdated
+        self._known: dict[GlobalName, Variable] = {}
+        self._scattered: list[GlobalName] = []  # globals that hold handles
+        self._refreshed: dict[GlobalName, Variable] = {}  # already refreshed during this submit
+
+    def key(self) -> bytes:
+        """Return a new key for a definition or a context."""
+        return self._prefix + next(self._numbers).to_bytes(4, "big")
+
+    def scan(self) -> None:
+        """Begin a submit: note which functions and classes exist, and under which names objects are known."""
+        self._refreshed.clear()
+        self._compared.clear()
+        if rebuild.receiver is not None:  # a task that submits tasks passes on the globals of its own program
+            rebuild.receiver.need_all()
+        for module in registered_modules():
+            self.modules.setdefault(module, {})
+        self.others = [module[1:].encode() for module in self.modules if module != MAIN]
+        for module, seen in self.modules.items():
+            namespace = globals_of(module)
+            for name, value in namespace.copy().items():
+                if seen.get(name) != id(value):
+                    seen[name] = id(value)
+                    self._note(GlobalName(module, name), value)
+
+    def _note(self, name: GlobalName, value: Any) -> None:
+        kind = type(value)
+        if kind in PLAIN or kind in _NEVER_NOTED or is_unavailable(value) or name.variable == "__builtins__":
+            return
+        if kind in (tuple, frozenset) and is_frozen(value):
+            return
+        if kind is types.FunctionType or issubclass(kind, type):
+            if is_importable(value):
+                return
+            self.functions[name] = None
+            if kind is types.FunctionType:
+                stores = analyze(value.__code__).stores
+                self.stored.update(GlobalName(module_name(value.__globals__), stored) for stored in stores)
+        elif callable(value) and _is_wrapper(value):
+            self.functions[name] = None
+        elif kind.__module__ == "typing" and getattr(value, "__name__", None) == name.variable:
+            self.functions[name] = None  # a NewType, type variable or alias: pickle writes only its name
+        known = self.names.get(id(value))
+        if known is None or globals_of(known.module).get(known.variable) is not value:
+            self.names[id(value)] = name
+
+    def name_of(self, value: Any) -> GlobalName | None:
+        """Return the first name under which this object is a global."""
+        name = self.names.get(id(value))
+        return name if name is not None and globals_of(name.module).get(name.variable) is value else None
+
+    def name_or_export(self, value: Any) -> GlobalName | None:
+        """Return the name of this object as a global, or else as an attribute of an imported module."""
+        name = self.names.get(id(value))  # `name_of`, inlined because this runs for each object in a global
+        if name is not None and globals_of(name.module).get(name.variable) is value:
+            return name
+        return self.exports.name_of(value)
+
+    def collect(
+        self, start: Iterable[GlobalName], wanted: bool, reflective: bool = False
+    ) -> dict[GlobalName, Variable]:
+        """Return the globals in `start` and all that they read, directly or not, with current definitions.
+
+        Args:
+            wanted: a task reads them, so even big data is sent and compared.
+            reflective: a task may read any of them.
+        """
+        start = list(start)
+        while True:
+            self._unsettled = False
+            variables: dict[GlobalName, Variable] = {}
+            todo = start.copy()
+            while todo:
+                name = todo.pop()
+                if name not in variables:
+                    sent = wanted or name in self.wanted or (reflective and self._is_moderate(name))
+                    variable = variables[name] = self._refresh(name, sent, wanted)
+                    todo += variable.reads
+            if not self._unsettled:
+                return variables
+
+    def _is_moderate(self, name: GlobalName) -> bool:
+        value = globals_of(name.module).get(name.variable)
+        if self._moderate.get(name, (0, False))[0] != id(value):
+            self._moderate[name] = id(value), self.exports.name_of(value) is not None or _is_moderate_data(value)
+        return self._moderate[name][1]
+
+    def _refresh(self, name: GlobalName, sent: bool, with_big: bool) -> Variable:
+        """Return the variable for a global: the known one if it is unchanged, or else one that is pickled now.
+
+        Args:
+            sent: do not leave it out, even if it is big.
+            with_big: compare its big data, too.
+        """
+        refreshed = self._refreshed.get(name)
+        if refreshed is not None and not (sent and refreshed.left_out) and (not with_big or name in self._compared):
+            return refreshed
+        if with_big:
+            self._compared.add(name)
+        value = globals_of(name.module).get(name.variable, ABSENT)
+        if sent and type(value) is getattr(types, "LazyImportType", None):  # Python 3.15
+            with suppress(Exception):  # an import that fails is an error only for a task that uses it
+                value = globals_of(name.module)[name.variable] = value.resolve()
+        known = self._known.get(name)
+        if known is not None and known.value is value and not (sent and known.left_out) and known.unchanged(with_big):
+            self._refreshed[name] = known
+            return known
+        serial = known.serial if known is not None and known.value is value else next(self._numbers)
+        variable = Variable(value, serial)
+        if value is ABSENT:
+            if (known is not None and known.definition is not None) or not hasattr(builtins, name.variable):
+                variable.definition = self.define(Kind.ABSENT, name, b"")
+        elif not sent and type(value) is not Unavailable and not is_light(value):
+            variable.left_out, variable.closed = True, False
+            text = (
+                f"{name.variable} was not sent with this task, because it is big and no submitted function names it. "
+                f"Name it in the function, pass it as an argument, or pass {FORK} to Executor"
+            )
+            variable.definition = self.define(Kind.LEFT_OUT, name, text.encode())
+        else:
+            self._define_variable(name, variable)
+        inherited = self._inherited.get(name)
+        if inherited is not None and inherited.value is value and issubclass(type(value), type):
+            variable.reads += inherited.reads  # only its changes were pickled
+            variable.reflective |= inherited.reflective
+        self._known[name] = self._refreshed[name] = variable
+        return variable
+
+    # -- runners that are forks of the program -------------------------------------------------------------------------
+    def inherit(self, inheritance: Inheritance) -> None:
+        """Record all globals as the forked runners will have them."""
+        self.inheritance = inheritance
+        self.scan()
+        named = set(script.current().names)
+        for name in self.functions:
+            with suppress(Exception):
+                named.update(read.variable for read in self.survey(globals_of(name.module)[name.variable]).reads)
+        for module in self.modules:
+            for text, value in globals_of(module).copy().items():
+                name = GlobalName(module, text)
+                variable = Variable(value, next(self._numbers))
+                variable.definition = self.define(Kind.INHERITED, name, b"")
+                try:
+                    with recording() as references:
+                        self._survey_global(name, variable, sys.maxsize if text in named else MODERATE_BYTES_MAX)
+                except TooBig:
+                    variable.left_out, variable.closed = True, False  # sent by value if a later function names it
+                except Exception:  # nested too deeply, for example; then only a new assignment is detected
+                    variable.closed = False
+                inheritance.values[name], inheritance.serials[name] = value, variable.serial
+                if not references.handles:
+                    self._known[name] = self._inherited[name] = variable
+
+    def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
+        """Return a pickler that has noted the script's functions and classes in an inherited value. Raises: TooBig."""
+        assert self.inheritance is not None
+        surveyor = self.inheritance.surveyor(self.names, lambda _: False, limit, value)
+        surveyor.dumps(value)
+        return surveyor
+
+    def _survey_global(self, name: GlobalName, variable: Variable, limit: int) -> None:
+        value, inheritance = variable.value, self.inheritance
+        assert inheritance is not None
+        if type(value) in PLAIN or name.variable == "__builtins__":
+            variable.closed = value is not None and name not in self.stored
+            return
+        surveyor = None if is_long_and_plain(value) else self.survey(value, limit)
+        if not is_frozen(value):
+            inheritance.snapshots[name] = self._snapshot(value)
+            variable.detector.add_snapshot(inheritance.snapshots[name])
+        variable.closed = False
+        if surveyor is not None:
+            for cls in surveyor.classes:
+                for attribute in vars(cls).keys() - CLASS_CACHES:
+                    inheritance.note_attribute(cls, attribute, self._track_attribute(attribute, vars(cls)[attribute]))
+            self._track_parts(name, variable, surveyor)
+
+    def _track_attribute(self, name: str, value: Any) -> ChangeDetector:
+        detector = ChangeDetector()
+        if name[:2] != "__" and not is_frozen(value):
+            with suppress(Exception):
+                if self._is_comparable(value):
+                    detector.add_snapshot(self._snapshot(value))
+                self.survey(value, MODERATE_BYTES_MAX)
+        return detector
+
+    def _is_comparable(self, value: Any) -> bool:
+        """Return False, after a fork, for the objects that libraries put into a class, such as validators."""
+        kind = type(value)
+        return self.inheritance is None or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
+
+    # -- definitions --------------------------------------------------------------------------------------------------
+    def define(self, kind: Kind, name: GlobalName, data: bytes) -> Definition:
+        return Definition(self.key(), pack(kind, name, data), f"{name.module.lstrip('=')}:{name.variable}")
+
+    def forget_modules(self, gone: set[str]) -> None:
+        """Drop these modules, and every variable that reads one of their globals."""
+        self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
+        self.names = {key: name for key, name in self.names.items() if name.module not in gone}
+        for names in (self.functions, self.wanted):
+            for name in [name for name in names if name.module in gone]:
+                del names[name]
+        self.stored = {name for name in self.stored if name.module not in gone}
+        for name, variable in list(self._known.items()):
+            if name.module in gone or any(read.module in gone for read in variable.reads):
+                del self._known[name]
+                self._aliases.forget(name)
+        self._scattered = [name for name in self._scattered if name in self._known]
+
+    def forget_scattered(self) -> bool:
+        """Drop the handles that the program has dropped. Return whether there were any."""
+        gone = [
+            name
+            for name in self._scattered
+            if globals_of(name.module).get(name.variable) is not self._known[name].value
+        ]
+        for name in gone:
+            self._known.pop(name, None)
+            self._aliases.forget(name)
+        self._scattered = [name for name in self._scattered if name in self._known]
+        return bool(gone)
+
+    # -- pickling one global -------------------------------------------------------------------------------------------
+    def _define_variable(self, name: GlobalName, variable: Variable) -> None:
+        """Pickle a global and track what its pickle depends on. Raises: Unpicklable, if it keeps changing."""
+        value = variable.value
+        if type(value) in PLAIN:
+            variable.definition = self.define(Kind.GLOBAL, name, plain_pickle(value))
+            variable.closed = value is not None and name not in self.stored
+            return
+        for attempt in range(ATTEMPTS):
+            variable.detector = ChangeDetector()
+            try:
+                with recording() as references:
+                    kind, data = self._dump_global(name, variable)
+                break
+            except RuntimeError as error:
+                if attempt == ATTEMPTS - 1:
+                    raise Unpicklable(
+                        f"the global {name.variable} cannot be sent to the tasks that read it: {error}. "
+                        "If another thread changes it, submit under the lock that guards it, "
+                        "or pass a copy as an argument"
+                    ) from error
+                time.sleep(0.0001 * attempt)
+        variable.handles = tuple(references.handles)
+        if variable.handles:
+            self._scattered.append(name)
+        if kind == Kind.DATA:
+            data += variable.serial.to_bytes(SERIAL_BYTES)
+        variable.definition = self.define(kind, name, data)
+
+    def _dump_global(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes]:
+        """Return the kind and the data of a global's definition; a placeholder if it cannot be pickled."""
+        value = variable.value
+        frozen = is_frozen(value)
+        variable.closed = False
+        if type(value) is types.ModuleType:
+            variable.detector.add_module(value)
+        try:
+            special = self._dump_without_content(name, variable)
+            if special is not None:
+                return special
+            if self.inheritance is None and arrays.loses_sharing(value):
+                warn(f"the sharing of the memory of {name.variable}", "each worker gets a copy")
+            if not frozen:  # first, so that no change after it goes unnoticed
+                variable.detector.add_snapshot(self._snapshot(value))
+            if is_long_and_plain(value):
+                return Kind.DATA, plain_pickle(value)
+            data, pickler = self._dump_with_aliases(name, variable)
+            self._track_parts(name, variable, pickler)
+        except Exception as error:
+            if is_being_changed(error):
+                raise
+            variable.detector = ChangeDetector()
+            described = "a class" if issubclass(type(value), type) else f"a {type(value).__name__}"
+            reason = f"the global {name.variable}, {described}, is not available here: {error}. {REMEDY}"
+            placeholder = (
+                Evaluated(unavailable_class, name.variable, reason) if described == "a class" else Unavailable(reason)
+            )
+            return Kind.GLOBAL, plain_pickle(placeholder)
+        variable.referred = pickler.referred
+        return Kind.GLOBAL if frozen else Kind.DATA, data
+
+    def _dump_without_content(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes] | None:
+        """Return the kind and data for a global that a runner can find or create itself, or None for any other."""
+        value, first = variable.value, self.name_of(variable.value)
+        base = self._base_of_view(value)
+        if base is not None or first not in (None, name):  # a view of another global, or another name for it
+            other = base or first
+            assert other is not None
+            variable.reads, variable.referred = (other,), {other: globals_of(other.module)[other.variable]}
+            variable.closed = True
+            # It must be bound again whenever the other one is.
+            if not is_frozen(value) and not _is_unseeded(other, value):
+                variable.detector.add_snapshot(self._snapshot(variable.referred[other]))
+            reference = Reference(other)
+            return Kind.GLOBAL, plain_pickle(_view(value, variable.referred[other], reference) if base else reference)
+        if (imported := self.exports.name_of(value)) is not None:
+            return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable)))
+        if _is_unseeded(name, value):
+            bits = getattr(value, "bit_generator", None)
+            return Kind.GLOBAL, plain_pickle(Evaluated(type(value), *([] if bits is None else [Evaluated(type(bits))])))
+        return None
+
+    def _base_of_view(self, value: Any) -> GlobalName | None:
+        """Return the global array that this array is a view of, if the script's functions read that one, too."""
+        if type(value).__name__ != "ndarray" or type(value.base) is not type(value) or value.dtype.hasobject:
+            return None
+        name = self.name_of(value.base)
+        if name is None or not value.base.flags.c_contiguous:
+            return None
+        functions = [globals_of(module).get(text) for module, text in self.functions]
+        codes = [analyze(one.__code__) for one in functions if type(one) is types.FunctionType]
+        return name if name in self.wanted or any(name.variable in code.reads for code in codes) else None
+
+    def _content_of_imported(self, name: GlobalName, imported: GlobalName, variable: Variable) -> bytes:
+        """Return the pickle of an imported object that the program may have changed; empty to use it as imported."""
+        value = variable.value
+        if is_frozen(value) or exported_method(value) or type(value).__name__ in script.GENERATORS:
+            variable.closed = imported.module.partition(".")[0] in HARMLESS_MODULES
+            return b""
+        is_data = type(value) in CONTAINERS and imported.module not in _OPAQUE_LIBRARIES
+        if not is_data and id(value) not in self.exports.own:
+            return b""
+        source = script.current()
+        bytes_max = None if name.variable in source.changed or not source.body else MODERATE_BYTES_MAX
+        try:
+            data, pickler = self._dump(UNNAMED, variable, bytes_max=bytes_max)
+            variable.detector.add_snapshot(self._snapshot(value))
+        except Exception as error:
+            if is_being_changed(error):
+                raise
+            return b""
+        variable.reads = tuple(pickler.reads)
+        return data
+
+    def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, Pickler]:
+        """Pickle a global, with placeholders for parts that cannot be pickled. Raises if the value itself cannot."""
+        for _ in range(2):  # again if the first pickle shows that it shares objects
+            try:
+                data, pickler = self._dump(name, variable)
+            except Exception as error:
+                if is_being_changed(error):
+                    raise
+                data, pickler = self._dump(name, variable, lenient=True)
+            outdated = self._aliases.update(name, pickler.contents)
+            for other in (outdated - {name}) & self._known.keys():
+                self._known[other].outdated = self._unsettled = True
+                self._refreshed.pop(other, None)
+            if name not in outdated:
+                break
+        return data, pickler
+
+    def _dump(
+        self, name: GlobalName, variable: Variable, *, lenient: bool = False, bytes_max: int | None = None
+    ) -> tuple[bytes, Pickler]:
+        value = variable.value
+        root = Contents(value) if type(value) in CONTAINERS else value
+        pickler = Pickler(
+            GLOBAL,
+            self.names,
+            root=Root(name, variable.serial, root),
+            lenient=lenient,
+            bytes_max=bytes_max,
+            inheritance=self.inheritance,
+            find_name=self.name_or_export,
+            tokens=self._aliases.tokens if name.variable else None,
+        )
+        return pickler.dumps(root), pickler
+
+    def fingerprint(self, value: Any, keep: Keep | None) -> bytes:
+        """Implement `changes.Fingerprint` for values that the standard pickler cannot write."""
+        if self.inheritance is not None:
+            return self.inheritance.surveyor(self.names, keep).dumps(value)
+        return Pickler(FINGERPRINT, self.names, keep, lenient=True).dumps(value)
+
+    def _snapshot(self, value: Any) -> Snapshot:
+        if self.inheritance is None:
+            return snapshot(value, self.fingerprint)
+        if is_long_and_plain(value):
+            return EntriesSnapshot(value)
+        if type(value) in CONTAINERS and len(value) <= LIGHT_ITEMS_MAX and is_light(value, plain=True):
+            return snapshot(value, self.fingerprint)  # faster to compare
+        return PickleSnapshot(value, self.fingerprint, checksum=not self.inheritance.surveying)
+
+    def _track_parts(self, name: GlobalName, variable: Variable, pickler: Pickler) -> None:
+        """Track the functions and classes in a value that was pickled, and note what they read."""
+        frozen = is_frozen(variable.value)
+        variable.reflective = is_reflective(pickler)
+        variable.reads = (*pickler.reads, *(names_in_strings(pickler) if variable.reflective else ()))
+        if frozen or self.inheritance is not None:
+            held, harmless = track_code(variable.detector, pickler)
+            for value in held:
+                if not is_frozen(value):
+                    harmless = False
+                    if not pickler.classes or self._is_comparable(value):
+                        variable.detector.add_snapshot(self._snapshot(value))
+            variable.closed = frozen and harmless and self._is_harmless(name, variable.value)
+
+    def _is_harmless(self, name: GlobalName, value: Any) -> bool:
+        if type(value) is types.ModuleType:
+            return value.__name__.partition(".")[0] in HARMLESS_MODULES
+        return name not in self.stored
+
+    # -- pickling arguments --------------------------------------------------------------------------------------------
+    def dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
+        """Implement `payload.DumpByValue`, writing the program's functions and classes as references."""
+        pickler = Pickler(ARGUMENT, self.names, keep, lenient=lenient, inheritance=self.inheritance)
+        data = pickler.dumps(value)
+        if (references := being_recorded()) is not None:
+            references.reads.update(pickler.reads)
+            references.reflective |= is_reflective(pickler)
+        return data
+
+    def may_name_own_code(self, data: bytes) -> bool:
+        """Return whether a pickle may name functions or classes that the runners cannot import."""
+        return payload.BY_NAME in data or any(module in data for module in self.others)
+
+
+def _view(view: Any, base: Any, reference: Reference) -> Evaluated:
+    offset = view.__array_interface__["data"][0] - base.__array_interface__["data"][0]
+    return Evaluated(type(view), view.shape, view.dtype, reference, offset, view.strides)
+
+
+def _is_unseeded(name: GlobalName, value: Any) -> bool:
+    """Return whether the global is a random generator that would differ in each spawned child."""
+    kind = type(value)
+    if kind.__module__.partition(".")[0] not in ("random", "numpy"):
+        return False
+    unseeded = name.module == MAIN and name.variable in script.current().unseeded
+    return kind.__name__ == "SystemRandom" or (unseeded and kind.__name__ in script.GENERATORS)
+
+
+def _is_wrapper(value: Any) -> bool:
+    try:
+        return hasattr(value, "__wrapped__")
+    except Exception:  # a proxy whose object is not available
+        return False
+
+
+_DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "array", "configparser", "numpy"))
+
+
+def _is_moderate_data(value: Any) -> bool:
+    module = str(type(value).__module__)
+    if module not in _DATA_MODULES and not module.startswith(("pandas", "numpy")) and not goes_by_value(module):
+        return False
+    try:
+        pickle.dump(value, BoundedFile(MODERATE_BYTES_MAX), 5)
+    except Exception:
+        return False
+    return True
+
+
+def is_light(value: Any, plain: bool = False) -> bool:
+    """Return whether the value is small enough to be sent even if it is not needed. Runs no code of the value.
+
+    Args:
+        plain: it must also consist only of plain values and containers.
+    """
+    budget = LIGHT_ITEMS_MAX
+    todo = [value]
+    while todo:
+        one = todo.pop()
+        budget -= 1
+        kind = type(one)
+        if kind in (str, bytes, bytearray):
+            budget -= len(one) * LIGHT_ITEMS_MAX // LIGHT_BYTES_MAX
+        elif kind in (list, tuple, set, frozenset, dict):
+            if len(one) > budget:
+                return False
+            todo += one.copy() if kind in (list, set) else one
+            if kind is dict:
+                todo += one.copy().values()
+        elif plain and kind not in PLAIN:
+            return False
+        elif not is_frozen(one):
+            if not goes_by_value(kind.__module__):
+                return False
+            todo += getattr(one, "__dict__", {}).values()
+        if budget < 0:
+            return False
+    return True

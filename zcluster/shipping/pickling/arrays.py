@@ -1,0 +1,184 @@
+"""Pickle NumPy arrays: memory-mapped files stay shared, and every other array becomes a private copy.
+
+                 backed by a shared mapping of a file                       read-only
+    global       the same file, mapped again                                stays read-only
+    argument     the same file if it is a writable `memmap`, else a copy    arrives writable
+    result       a copy                                                     arrives writable
+
+A `policy` overrides the last two rows; the joblib backend sets one. NumPy is used only if the program has loaded it.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import warnings
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple
+
+from zcluster import platform
+from zcluster.release.moved import keep_pickled_names
+
+policy: Final[ContextVar[Callable[[Any], Any] | None]] = ContextVar("array policy", default=None)
+"""A reducer for the arrays in arguments and results, which replaces the rules above."""
+
+SHARED_ARGUMENT: Final = (
+    "a writable numpy.memmap is an argument of a task: the task's writes go to the file, whereas ProcessPoolExecutor "
+    "would pass a copy. For a private copy pass numpy.array(values); to share the file without this warning pass its "
+    "name and open it in the task"
+)
+UNKNOWN_FILE: Final = (
+    "this system does not tell which file is behind a memory-mapped array, so tasks get a copy and their writes are "
+    "lost. Use numpy.memmap with the name of a file that exists"
+)
+
+
+class MappedFile(NamedTuple):
+    """The file behind a shared mapping. `origin` is the address that the file's first byte has, or would have."""
+
+    path: str
+    inode: int
+    origin: int
+    writable: bool
+
+
+_files: Final[weakref.WeakKeyDictionary[mmap.mmap, MappedFile | None]] = weakref.WeakKeyDictionary()
+
+
+def reduce_copy(array: Any) -> Any:
+    """Reduce an array to a writable copy. Protocol 5 alone would keep a read-only array read-only."""
+    return (array if array.flags.writeable else array.copy(order="K")).__reduce_ex__(5)
+
+
+def reduce_result(array: Any) -> Any:
+    return (policy.get() or reduce_copy)(array)
+
+
+def reduce_argument(array: Any) -> Any:
+    if type(array) is not sys.modules["numpy"].memmap or not array.flags.writeable or policy.get() is not None:
+        return reduce_result(array)
+    file = mapped_file(array)
+    if file is None:
+        return reduce_copy(array)
+    warnings.warn(SHARED_ARGUMENT, RuntimeWarning, stacklevel=1)
+    return reduce_mapped(array, file)
+
+
+def reduce_global(array: Any) -> Any:
+    file = mapped_file(array)
+    return array.__reduce_ex__(5) if file is None else reduce_mapped(array, file)
+
+
+def mapped_file(array: Any) -> MappedFile | None:
+    """Return the file whose shared mapping holds the array's data, if another process can open it."""
+    owner = _mapping_of(array.base)
+    if owner is None or not array.size or array.dtype.hasobject:
+        return None
+    if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
+        _files[owner] = _find_file(array)
+    return _files[owner]
+
+
+def _mapping_of(owner: Any) -> mmap.mmap | None:
+    """Follow the owners of a view's data to a mapping. A `ctypes` object keeps its buffer among its `_objects`."""
+    while owner is not None and not isinstance(owner, mmap.mmap):
+        if hasattr(type(owner), "_b_base_"):
+            kept = owner._objects.values() if type(owner._objects) is dict else [owner._objects]
+            buffer = next((one for one in kept if type(one) is memoryview), None)
+            owner = buffer if owner._b_base_ is None else owner._b_base_
+        else:
+            owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    return owner
+
+
+def loses_sharing(value: Any) -> bool:
+    """Return whether a global is a writable view of shared memory, of which a task would get a copy."""
+    if hasattr(type(value), "_b_base_"):  # of `ctypes`; `multiprocessing` wraps those that it can send
+        is_lost = _mapping_of(value) is not None and not hasattr(value, "_wrapper")
+        if not is_lost or (ranges := platform.mapped_ranges()) is None:
+            return is_lost
+        address = sys.modules["ctypes"].addressof(value)
+        return any(one.shared and one.writable and one.start <= address < one.end for one in ranges)
+    if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None) or _mapping_of(value.base) is None:
+        return False
+    if not value.flags.writeable or mapped_file(value) is not None:
+        return False
+    address = value.__array_interface__["data"][0]
+    ranges = platform.mapped_ranges() or []  # without them, `mapped_file` has warned
+    return any(one.shared and one.name.startswith("/dev/zero") and one.start <= address < one.end for one in ranges)
+
+
+def _inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None
+
+
+def _find_file(array: Any) -> MappedFile | None:
+    """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
+    address, ranges = array.__array_interface__["data"][0], platform.mapped_ranges()
+    if ranges is None:
+        return _file_of_memmap(array)
+    for mapped in ranges:
+        if mapped.start <= address < mapped.end and mapped.shared:
+            path = platform.path_of_mapping(mapped)
+            if (inode := _inode(path)) is not None:
+                return MappedFile(path, inode, mapped.start - mapped.offset, mapped.writable)
+    return None
+
+
+def _file_of_memmap(array: Any) -> MappedFile | None:
+    """Ask the `numpy.memmap` that an array is a view of. Warn if writes were meant to be shared and cannot be."""
+    root = array
+    while hasattr(root.base, "base"):
+        root = root.base
+    mode, path = getattr(root, "mode", "r+" if root.flags.writeable else "r"), getattr(root, "filename", None)
+    if mode != "c" and path is not None and (inode := _inode(path)) is not None and _is_open(path):
+        return MappedFile(os.fspath(path), inode, root.__array_interface__["data"][0] - root.offset, mode != "r")
+    if mode not in ("c", "r"):
+        warnings.warn(UNKNOWN_FILE, RuntimeWarning, stacklevel=1)
+    return None
+
+
+def _is_open(path: str) -> bool:
+    """Whether this process has a file open, as `mmap` does. If not, the name has been given to another file."""
+    for descriptor in os.listdir(platform.DESCRIPTORS):
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(int(descriptor)), os.stat(path)):
+                return True
+    return False
+
+
+def reduce_mapped(array: Any, file: MappedFile) -> Any:
+    """Reduce an array to the same view of the same file."""
+    first = array.__array_interface__["data"][0] - file.origin
+    reaches = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
+    start = first + sum(reach for reach in reaches if reach < 0)
+    size = sum(map(abs, reaches)) + array.itemsize
+    mode = "r+" if file.writable and array.flags.writeable else "r"
+    layout = array.shape, array.dtype, first - start, array.strides
+    return open_mapped, (type(array), file.path, file.inode, mode, start, size, layout)
+
+
+def open_mapped(kind: Any, path: str, inode: int, mode: Any, start: int, size: int, layout: tuple[Any, ...]) -> Any:
+    """Map the view that `reduce_mapped` described. Raises: FileNotFoundError."""
+    import numpy
+
+    if _inode(path) != inode:
+        raise FileNotFoundError(
+            f"the memory-mapped file {path} is gone; keep it until the tasks that use it have ended"
+        )
+    region = numpy.memmap(path, numpy.uint8, mode, start, size)
+    shape, dtype, offset, strides = layout
+    array = numpy.ndarray.__new__(kind, shape, dtype, region, offset, strides)
+    if kind is numpy.memmap:
+        vars(array).update(vars(region))  # the file's name, the mode and the mapping
+    return array
+
+
+keep_pickled_names(__name__)

@@ -1,0 +1,344 @@
+"""Take a class apart, and build it again in a process that cannot import it.
+
+A class arrives in two steps, so that its attributes can refer to it: `build` makes the bare class, and `fill` sets the
+attributes. The program's own `__init_subclass__` hooks and metaclasses do not run again. Their effects on the class are
+among its attributes, and their effects elsewhere are sent with the program's globals and modules.
+"""
+
+from __future__ import annotations
+
+import abc
+import enum
+import functools
+import pickle
+import re
+import sys
+import types
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping import script
+from zcluster.shipping.pickling import cloudpickle_internals, special_types
+from zcluster.shipping.pickling.placeholders import warn
+from zcluster.shipping.pickling.value_types import CLASS_CACHES, PLAIN
+from zcluster.shipping.script import is_installed
+
+_MEMBER_ATTRIBUTES: Final = frozenset(("_name_", "__objclass__", "_sort_order_", "_inverted_"))
+_ENUM_TABLES: Final = ("_generate_next_value_", "_member_names_", "_member_map_", "_member_type_", "_value2member_map_")
+_STRUCT_OPTIONS: Final = """frozen eq order repr_omit_defaults omit_defaults forbid_unknown_fields array_like gc weakref
+    dict cache_hash tag tag_field"""
+
+received: Final[weakref.WeakKeyDictionary[type, dict[str, Any]]] = weakref.WeakKeyDictionary()
+"""The classes that another process has defined, each with a record of the attributes that it sent last."""
+
+
+class Parts(NamedTuple):
+    """A class, taken apart. `make(*args)` gives the bare class; `args` end with its number and one unused value."""
+
+    make: Callable[..., type]
+    args: tuple[Any, ...]
+    attributes: dict[str, Any]
+    members: dict[str, dict[str, Any]]  # of an enumeration: the attributes of each
+
+
+# -- the classes in a result -------------------------------------------------------------------------------------------
+# A result that becomes the input of another task is not unpickled on its way, so its pickle begins with a list of the
+# classes in it. Unpicklers push that list and pop it again.
+#
+#     | PROTO 5 | BINBYTES | length u32 | class numbers, as text | POP | the pickle itself |
+_LISTING: Final = pickle.PROTO + b"\x05" + pickle.BINBYTES
+_LISTING_START: Final = len(_LISTING) + 4
+
+
+class Listed(NamedTuple):
+    """The numbers of the classes that a pickle refers to by number, and of those that it carries by value."""
+
+    referred: list[str]
+    carried: list[str]
+
+
+def listing(referred: Iterable[type], carried: Iterable[type]) -> bytes:
+    """Return the bytes that go in front of a pickle with these classes; none if there are no classes."""
+    text = ";".join(" ".join(map(cloudpickle_internals.class_number, some)) for some in (referred, carried))
+    return b"" if text == ";" else _LISTING + len(text).to_bytes(4, "little") + text.encode() + pickle.POP
+
+
+def listed_in(head: bytes) -> Listed | None:
+    """Return the listing at the start of a pickle, if it has one."""
+    if not head.startswith(_LISTING):
+        return None
+    length = int.from_bytes(head[len(_LISTING) : _LISTING_START], "little")
+    if head[_LISTING_START + length : _LISTING_START + length + 1] != pickle.POP:  # large `bytes`, which have no frame
+        return None
+    referred, _, carried = head[_LISTING_START : _LISTING_START + length].decode().partition(";")
+    return Listed(referred.split(), carried.split())
+
+
+# -- taking apart ------------------------------------------------------------------------------------------------------
+def take_apart(cls: type) -> Parts:
+    needed = {**cloudpickle_internals.class_attributes(cls), **_overrides(cls)}
+    attributes = {name: needed[name] for name in vars(cls).copy() if name in needed} | needed  # in their order
+    for name, value in list(attributes.items()):
+        if name in CLASS_CACHES or type(value) is types.MemberDescriptorType or type(value).__name__ == "CField":
+            del attributes[name]
+    if annotations := special_types.annotations_of(cls):
+        attributes["__annotations__"] = annotations
+    attributes.pop("__annotate__", None)
+    if isinstance(cls, enum.EnumType):
+        return _enum_parts(cls, attributes)
+    attributes["__qualname__"] = cls.__qualname__
+    if issubclass(cls, msgspec.Struct):
+        return _struct_parts(cls, attributes)
+    namespace = {name: vars(cls)[name] for name in ("__module__", "__orig_bases__", "__slots__") if name in vars(cls)}
+    if isinstance(vars(cls).get("__dict__"), property):
+        namespace["__dict__"] = vars(cls)["__dict__"]
+    if _has_library_hooks(cls):  # they often register a class under a name from its body
+        namespace |= {name: value for name, value in attributes.items() if type(value) in PLAIN and name[:2] != "__"}
+    args = (type(cls), cls.__name__, cls.__bases__, namespace, cloudpickle_internals.class_number(cls), None)
+    if _has_library_hooks(cls) and (keywords := script.current().keywords_of(cls)):
+        return Parts(make_with_keywords, (*args[:4], keywords, *args[4:]), attributes, {})
+    return Parts(cloudpickle_internals.class_maker(), args, attributes, {})
+
+
+def _overrides(cls: type) -> dict[str, Any]:
+    """Return the attributes that repeat a base's value. cloudpickle omits them, but the base's may change later."""
+    return {
+        name: value
+        for name, value in vars(cls).items()
+        if (name[-1:] != "_" and name != "_abc_impl") or (name[:2] == "__" and type(value) in PLAIN)
+    }
+
+
+def _enum_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
+    for name in (*_ENUM_TABLES, *cls.__members__):
+        attributes.pop(name, None)
+    values = {name: member._value_ for name, member in cls.__members__.items()}
+    members = {
+        name: {key: value for key, value in vars(member).items() if key not in _MEMBER_ATTRIBUTES}
+        for name, member in cls.__members__.items()
+    }
+    args = (
+        cls.__bases__,
+        cls.__name__,
+        cls.__qualname__,
+        values,
+        cls.__module__,
+        cloudpickle_internals.class_number(cls),
+        None,
+    )
+    if cls._member_type_ is object or all(_is_own_value(member) for member in cls.__members__.values()):
+        return Parts(cloudpickle_internals.enum_maker(), args, attributes, members)
+    contents = {name: _content(member) for name, member in cls.__members__.items()}
+    return Parts(make_mixed_enum, (*args[:5], contents, *args[5:]), attributes, members)
+
+
+def _content(member: Any) -> tuple[Any, ...]:
+    """Return the arguments for the `__new__` of the data type that the member's enumeration is mixed with."""
+    arguments = getattr(member._member_type_, "__getnewargs__", None)
+    return () if arguments is None else tuple(arguments(member))
+
+
+def _is_own_value(member: Any) -> bool:
+    return member._member_type_ in (int, str, float, bytes) and _content(member) == (member._value_,)
+
+
+def _struct_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
+    """Take a `msgspec.Struct` apart, which needs its fields and options at the moment of its creation."""
+    names, defaults = cls.__struct_fields__, cls.__struct_defaults__
+    default_of = dict(zip(reversed(names), reversed(defaults), strict=False))
+    encoded = dict(zip(names, cls.__struct_encode_fields__, strict=True))
+    fields: dict[str, dict[str, Any]] = {}
+    for name in filter(encoded.__contains__, attributes.get("__annotations__", {})):
+        default = default_of.get(name, msgspec.NODEFAULT)
+        given = {"default_factory": default.factory} if type(default).__name__ == "Factory" else {"default": default}
+        fields[name] = {"name": encoded[name], **given}
+    options = {name: getattr(cls.__struct_config__, name) for name in _STRUCT_OPTIONS.split()}
+    options["kw_only"] = any(name not in cls.__match_args__ for name in fields)
+    namespace = {name: vars(cls)[name] for name in ("__module__", "__orig_bases__") if name in vars(cls)}
+    own = {name: value for name, value in attributes.items() if not name.startswith(("__struct_", "__slots__"))}
+    described = (cls.__name__, cls.__bases__, namespace, fields, options, "__post_init__" in own)
+    return Parts(make_struct, (*described, cloudpickle_internals.class_number(cls), None), own, {})
+
+
+def names_in_annotations(annotations: Iterable[Any]) -> list[str]:
+    """Return the names in annotations that are strings: `typing.get_type_hints` looks them up in the module."""
+    names: list[str] = []
+    for annotation in annotations:
+        if isinstance(annotation, str):
+            names += re.findall(r"(?<![\w.])[^\W\d]\w*", annotation)
+        elif type(annotation).__name__ == "ForwardRef":
+            names += names_in_annotations([annotation.__forward_arg__])
+        elif type(annotation).__module__ in ("typing", "types") and type(getattr(annotation, "__args__", 0)) is tuple:
+            names += names_in_annotations(annotation.__args__)
+    return names
+
+
+# -- building ----------------------------------------------------------------------------------------------------------
+def is_defined_by_program(cls: type) -> bool:
+    """Return whether the program defines the class, in its script or in one of its own modules."""
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return cls in received or cls.__module__ == "__main__" or (isinstance(file, str) and not is_installed(file))
+
+
+def _has_library_hooks(cls: type) -> bool:
+    owners = [base for base in cls.__mro__[1:-1] if "__init_subclass__" in vars(base)] + list(type(cls).__mro__[:-2])
+    return any(
+        not is_defined_by_program(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes")
+        for one in owners
+    )
+
+
+@contextmanager
+def _without_hooks(bases: tuple[type, ...], chosen: Callable[[type], bool]) -> Iterator[None]:
+    """Replace the `__init_subclass__` of the chosen ancestors by one that only calls the next."""
+    ancestors = {ancestor for base in bases for ancestor in base.__mro__}
+    hooks = {
+        one: vars(one)["__init_subclass__"]
+        for one in ancestors
+        if type(vars(one).get("__init_subclass__")) is classmethod and chosen(one)
+    }
+    for owner in hooks:
+        _setter(owner)("__init_subclass__", classmethod(functools.partial(_call_next_hook, owner)))
+    try:
+        yield
+    finally:
+        for owner, hook in hooks.items():
+            _setter(owner)("__init_subclass__", hook)
+
+
+def _call_next_hook(owner: Any, cls: type) -> None:
+    super(owner, cls).__init_subclass__()
+
+
+def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    """Return the class that came before under the same number, or a new one without attributes."""
+    known = cloudpickle_internals.numbered_classes().get(args[-2])
+    if known is not None:
+        return known
+    if make not in (cloudpickle_internals.class_maker(), make_with_keywords):
+        with _without_hooks(args[1] if make is make_struct else args[0], is_defined_by_program):
+            return make(*args)
+    metaclass, _, bases = args[:3]
+    try:
+        with _without_hooks(bases, is_defined_by_program):
+            return _bypass(_needs_body, args) if _needs_body(metaclass) else make(*args)
+    except Exception as error:  # a library's hook needs more of the class's body
+        warn(f"the effect of defining {args[1]} on its library", f"{type(error).__name__}: {error}")
+        with _without_hooks(bases, lambda _: True):
+            return _bypass(lambda one: isinstance(vars(one).get("__new__"), staticmethod), args)
+
+
+def _needs_body(metaclass: type) -> bool:
+    return is_defined_by_program(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
+
+
+def _bypass(skipped: Callable[[type], bool], args: tuple[Any, ...]) -> type:
+    """Make a class with the first ancestor of its metaclass that is not skipped."""
+    metaclass, name, bases, namespace, *_, number, _ = args
+    maker = next(one for one in metaclass.__mro__ if one is abc.ABCMeta or not skipped(one))
+    cls = maker.__new__(metaclass, name, bases, dict(namespace))
+    maker.__init__(cls, name, bases, dict(namespace))
+    return cloudpickle_internals.give_number(cls, number)
+
+
+def make_with_keywords(
+    metaclass: type,
+    name: str,
+    bases: tuple[type, ...],
+    namespace: dict[str, Any],
+    keywords: dict[str, Any],
+    number: str,
+    _: None,
+) -> type:
+    cls = types.new_class(name, bases, {**keywords, "metaclass": metaclass}, lambda body: body.update(namespace))
+    return cloudpickle_internals.give_number(cls, number)
+
+
+def make_mixed_enum(
+    bases: tuple[Any, ...],
+    name: str,
+    qualname: str,
+    values: dict[str, Any],
+    module: str,
+    contents: dict[str, tuple[Any, ...]],
+    number: str,
+    _: None,
+) -> type:
+    """Make an enumeration whose members are instances of a data type, with values of their own."""
+    metaclass: Any = type(bases[-1])
+    namespace = metaclass.__prepare__(name, bases)
+
+    def new_member(cls: Any, member_name: str) -> Any:
+        member = cls._member_type_.__new__(cls, *contents[member_name])
+        member._value_ = values[member_name]
+        return member
+
+    namespace.update({"__new__": new_member, "__init__": lambda *_: None, "__module__": module})
+    namespace.update({member_name: member_name for member_name in values})
+    cls = metaclass.__new__(metaclass, name, bases, namespace)
+    cls.__qualname__ = qualname
+    del cls.__init__
+    return cloudpickle_internals.give_number(cls, number)
+
+
+def make_struct(
+    name: str,
+    bases: tuple[type, ...],
+    namespace: dict[str, Any],
+    fields: dict[str, dict[str, Any]],
+    options: dict[str, Any],
+    has_post_init: bool,
+    number: str,
+    _: None,
+) -> type:
+    """Make a `msgspec.Struct`. The types of its fields come with the attributes; msgspec reads them on first use."""
+
+    def post_init(self: Any) -> None:
+        vars(cls)["__post_init__"](self)
+
+    if has_post_init:  # msgspec keeps the function that it finds when the class is created
+        namespace = {**namespace, "__post_init__": post_init}
+    declared = [(field, Any, msgspec.field(**given)) for field, given in fields.items()]
+    cls: type = msgspec.defstruct(name, declared, bases=bases, namespace=namespace, **options)
+    return cloudpickle_internals.give_number(cls, number)
+
+
+def _setter(cls: type, method: str = "__setattr__") -> Callable[..., None]:
+    """Return the class's `__setattr__` or `__delattr__`, passing over the program's own metaclasses."""
+    owner = next(one for one in type(cls).__mro__ if method in vars(one) and not is_defined_by_program(one))
+    return functools.partial(vars(owner)[method], cls)
+
+
+def fill(cls: Any, attributes: dict[str, Any], removed: Iterable[str]) -> None:
+    """Set and delete attributes of a class."""
+    for name in removed:
+        with suppress(AttributeError, TypeError):
+            _setter(cls, "__delattr__")(name)
+    set_attribute = _setter(cls)
+    for name in sorted(attributes, key=lambda name: name == "_fields_"):  # ctypes fixes the layout at `_fields_`
+        if name == "_abc_impl":
+            for subclass in attributes[name]:
+                abc.ABCMeta.register(cls, subclass)
+        elif name != "_fields_" or "_fields_" not in vars(cls) or type(cls) is type:
+            set_attribute(name, attributes[name])
+
+
+def order_subclasses(defined: list[type]) -> None:
+    """Let `__subclasses__()` list these classes in this order. Assigning `__bases__` moves a class to the end."""
+    place = {id(cls): index for index, cls in enumerate(defined)}
+    for base in {base for cls in defined for base in cls.__bases__ if base is not object}:
+        every: list[type] = type.__subclasses__(base)
+        subclasses = [cls for cls in every if id(cls) in place]
+        ordered = sorted(subclasses, key=lambda cls: place[id(cls)])
+        if subclasses != ordered:
+            for cls in ordered:
+                with suppress(TypeError):
+                    _setter(cls)("__bases__", cls.__bases__)
+
+
+keep_pickled_names(__name__)

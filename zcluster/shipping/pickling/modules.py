@@ -1,0 +1,192 @@
+"""Decide which modules are sent by value, and name them so that sender and receiver mean the same one.
+
+The receiver cannot import the script (`__main__`), modules created at run time, or modules that the program has
+registered with `cloudpickle.register_pickle_by_value`. Their names begin with "=":
+
+    json               imported by the receiver
+    =__main__          the script
+    =plugin            sent by value, and entered into the receiver's `sys.modules`
+    =name#PID.N        globals that belong to no module in `sys.modules`, as those of `exec`
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import itertools
+import os
+import sys
+import types
+from collections.abc import Iterator
+from typing import Any, Final
+
+from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping.definitions import MAIN, GlobalName
+from zcluster.shipping.pickling import cloudpickle_internals
+
+MAIN_MODULES: Final = ("__main__", "__mp_main__")
+BOUND_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
+_received_namespaces: dict[str, dict[str, Any]] = {}
+"""Globals that belong to no module in `sys.modules`, and that came from other processes, by name."""
+_own_namespaces: dict[str, dict[str, Any]] = {}
+"""The same for those that this process has created."""
+OWN_MADE_MAX: Final = 64
+_numbers = itertools.count(1)
+_MADE_HERE: Final = "__zcluster_made__"
+_CARRIED: Final = "__zcluster_carried__"
+
+
+def goes_by_value(name: str) -> bool:
+    """Return whether other processes cannot import what this module defines."""
+    if name in MAIN_MODULES:
+        return True
+    module = sys.modules.get(name)
+    if module is None or getattr(module, "__spec__", None) is None:
+        return True
+    return isinstance(module, types.ModuleType) and cloudpickle_internals.is_registered(module)
+
+
+def is_library(name: str) -> bool:
+    """Return whether the module is an importable one outside the standard library, zcluster and pytest."""
+    package = name.partition(".")[0]
+    is_tool = package in ("zcluster", "pytest", "_pytest")
+    return package not in sys.stdlib_module_names and not is_tool and not goes_by_value(name)
+
+
+def module_name(namespace: dict[str, Any]) -> str:
+    """Return the name under which other processes know the module that has these globals."""
+    if namespace is vars(sys.modules["__main__"]):
+        return MAIN
+    name = str(namespace.get("__name__"))
+    module = sys.modules.get(name)
+    if module is not None and getattr(module, "__dict__", None) is namespace:
+        return f"={name}" if goes_by_value(name) else name
+    for known, globals_ in itertools.chain(reversed(_own_namespaces.items()), _received_namespaces.items()):
+        if globals_ is namespace:
+            return known
+    made = f"={name}#{os.getpid()}.{next(_numbers)}"
+    _own_namespaces[made] = namespace
+    return made
+
+
+def is_made_by_task(module: str) -> bool:
+    """In a runner, return whether this is an anonymous module that the program need not know."""
+    return f"#{os.getpid()}." in module or _CARRIED in _received_namespaces.get(module, ())
+
+
+def add_carried_globals(namespace: dict[str, Any], carried: dict[str, Any]) -> None:
+    """Give an anonymous module the globals that have come with one of its functions."""
+    for name, value in {**carried, _CARRIED: True}.items():
+        namespace.setdefault(name, value)
+
+
+def forget_old_modules() -> set[str]:
+    """Forget the oldest anonymous modules if there are too many, and return their names.
+
+    A program that makes functions with `exec` may make a module for each. A function of a forgotten module gets a new
+    one when it is pickled again.
+    """
+    if len(_own_namespaces) <= OWN_MADE_MAX:
+        return set()
+    forgotten = list(_own_namespaces)[: -OWN_MADE_MAX // 2]
+    for name in forgotten:
+        del _own_namespaces[name]
+    return set(forgotten)
+
+
+def globals_of(module: str) -> dict[str, Any]:
+    """Return the globals of a module, importing or creating it if necessary. Raises: ImportError."""
+    if module == MAIN:
+        return vars(sys.modules["__main__"])
+    if not module.startswith("="):
+        return vars(importlib.import_module(module))
+    namespace = _own_namespaces.get(module, _received_namespaces.get(module))
+    if namespace is None:
+        name, _, anonymous = module[1:].partition("#")
+        if not anonymous and name in sys.modules:
+            return vars(sys.modules[name])
+        made = new_module(name)
+        if anonymous:
+            namespace = _received_namespaces[module] = vars(made)
+        else:
+            sys.modules[name] = made
+            vars(made)[_MADE_HERE] = True
+            parent, _, last = name.rpartition(".")
+            if parent in sys.modules:
+                setattr(sys.modules[parent], last, made)
+            namespace = vars(made)
+    return namespace
+
+
+def new_module(name: str) -> types.ModuleType:
+    made = types.ModuleType(name)
+    vars(made)["__builtins__"] = builtins
+    return made
+
+
+def forget_received() -> None:
+    """Forget all modules and classes that arrived by value, so that they are rebuilt when they arrive again."""
+    for name in [name for name, module in sys.modules.items() if vars(module).get(_MADE_HERE)]:
+        del sys.modules[name]
+    _received_namespaces.clear()
+    cloudpickle_internals.forget_numbers()
+
+
+def registered_modules() -> Iterator[str]:
+    """Yield the loaded modules that the program has registered to be sent by value."""
+    for registered in cloudpickle_internals.registered_names():
+        for name in list(sys.modules):
+            if (name == registered or name.startswith(f"{registered}.")) and name not in MAIN_MODULES:
+                yield f"={name}"
+
+
+def attribute(owner: Any, path: str) -> Any:
+    for name in path.split("."):
+        owner = getattr(owner, name)
+    return owner
+
+
+def is_importable(value: Any) -> bool:
+    """Return whether other processes can import this function or class by its name."""
+    module, path = getattr(value, "__module__", None), getattr(value, "__qualname__", "<locals>")
+    if not isinstance(module, str) or "<locals>" in path or goes_by_value(module):
+        return False
+    if type(value) is types.FunctionType and value.__globals__ is vars(sys.modules["__main__"]):
+        return False  # a wrapper with which the script has replaced a module's function
+    try:
+        return attribute(sys.modules[module], path) is value
+    except AttributeError:
+        return False
+
+
+def exported_method(method: Any) -> GlobalName | None:
+    """Return the name under which the module of an instance's class offers this bound method, as `random.random`."""
+    if type(method) not in BOUND_METHODS or isinstance(method.__self__, type | types.ModuleType):
+        return None
+    module, name = str(type(method.__self__).__module__), getattr(method, "__name__", "")
+    return (
+        None if goes_by_value(module) or vars(sys.modules[module]).get(name) is not method else GlobalName(module, name)
+    )
+
+
+replaced: Final[set[GlobalName]] = set()
+"""In the program: (module, qualified name) of the attributes that the script assigns."""
+originals: Final[dict[GlobalName, Any]] = {}
+"""In a runner: the values that those attributes had after the import."""
+refilled: Final[set[GlobalName]] = set()
+"""In a runner: the objects of modules that have received the program's content with the set-up."""
+
+
+def original_name(value: Any) -> GlobalName | None:
+    """Return the name under which an import defines this function or class, even if it has been replaced there."""
+    kind = type(value)
+    if kind is types.FunctionType:
+        if value.__code__.co_qualname != value.__qualname__:
+            return None  # a wrapper, which has only copied the name
+    elif kind is not types.BuiltinFunctionType and not issubclass(kind, type):
+        return None
+    name = GlobalName(value.__module__, value.__qualname__)
+    return name if is_importable(value) or (name in replaced and not goes_by_value(name.module)) else None
+
+
+keep_pickled_names(__name__)

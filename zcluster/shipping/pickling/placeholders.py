@@ -1,0 +1,74 @@
+"""Report what could not be sent to a runner: by a placeholder that raises when it is used, or by a warning."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Any, Final
+
+from zcluster.release.moved import keep_pickled_names
+
+FORK: Final = 'mp_context=multiprocessing.get_context("fork")'
+REMEDY: Final = (
+    "Create it in the task, in an initializer or in an importable module, or create it before the executor and pass "
+    f"{FORK} to Executor"
+)
+
+
+def warn(subject: str, reason: str = "", line: int = 0) -> None:
+    """Warn that tasks lack a part of the program's set-up. `line` is a line of the script."""
+    text = (
+        f"zcluster: {subject} does not reach the program's tasks{f' ({reason})' if reason else ''}. "
+        f"Do it in an initializer, or pass {FORK} to Executor"
+    )
+    warnings.warn_explicit(text, RuntimeWarning, vars(sys.modules["__main__"]).get("__file__", "__main__"), line)
+
+
+class Unavailable:
+    """A placeholder for an object."""
+
+    def __init__(self, reason: str) -> None:
+        object.__setattr__(self, "_reason", reason)
+
+    def __reduce__(self) -> tuple[type[Unavailable], tuple[str]]:
+        return Unavailable, (reason_of(self),)
+
+    def __repr__(self) -> str:
+        return f"<not available here: {reason_of(self)}>"
+
+
+class UnavailableClass(type):
+    """The type of placeholders for classes: `pickle` and `isinstance` accept only a real class."""
+
+    def __repr__(cls) -> str:
+        return f"<not available here: {reason_of(cls)}>"
+
+
+def unavailable_class(name: str, reason: str) -> type:
+    return UnavailableClass(name, (), {"_reason": reason, "__new__": _refuse, "__module__": "__main__"})
+
+
+def is_unavailable(value: Any) -> bool:
+    return type(value) in (Unavailable, UnavailableClass)
+
+
+def reason_of(placeholder: Any) -> str:
+    return str(vars(placeholder)["_reason"])
+
+
+def _refuse(self: Any, /, *args: object, **kwargs: object) -> Any:
+    from zcluster.errors import Unpicklable
+
+    raise Unpicklable(reason_of(self))
+
+
+_OPERATIONS: Final = """getattr setattr delattr call getitem setitem delitem contains iter next len bool enter exit
+    int float index str add radd sub rsub mul rmul truediv rtruediv floordiv mod matmul pow neg lt le gt ge eq ne hash
+    await aenter aiter instancecheck subclasscheck fspath or ror and rand"""
+for _operation in _OPERATIONS.split():
+    setattr(Unavailable, f"__{_operation}__", _refuse)
+for _operation in ("getattr", "call", "getitem", "iter", "instancecheck", "subclasscheck"):
+    setattr(UnavailableClass, f"__{_operation}__", _refuse)
+
+
+keep_pickled_names(__name__)

@@ -1,0 +1,65 @@
+"""Pickle with the standard pickler, and helpers for any pickler. This module imports quickly."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping.pickling import reducers
+
+Keep = Callable[[pickle.PickleBuffer], bool]
+"""A `buffer_callback` for `pickle`: returns whether to keep the buffer inside the pickle."""
+
+
+def plain_pickle(value: Any) -> bytes:
+    return pickle.dumps(value, 5)
+
+
+def dump_plain(value: Any, keep: Keep | None, use: reducers.Use) -> bytes:
+    """Pickle with the standard pickler and the reducers that apply to this use."""
+    table = reducers.tables().plain[use]
+    if table is None:
+        return pickle.dumps(value, 5, buffer_callback=keep)
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+    pickler.dispatch_table = table
+    pickler.dump(value)
+    return file.getvalue()
+
+
+def is_being_changed(error: Exception) -> bool:
+    """Return whether the error means that another thread changed what was being read, so that a retry may work."""
+    return isinstance(error, RuntimeError) and "during iteration" in str(error)
+
+
+class TooBig(Exception):
+    """A pickle has grown beyond its limit."""
+
+
+class BoundedFile(io.BytesIO):
+    """A file that stops a pickler early, by raising TooBig."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self._limit = limit
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > self._limit:
+            raise TooBig
+        return super().write(data)
+
+
+class Evaluated:
+    """Pickles as the result of calling `function(*args)` in the receiver."""
+
+    def __init__(self, function: Callable[..., Any], *args: Any) -> None:
+        self._call = function, args
+
+    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        return self._call
+
+
+keep_pickled_names(__name__)

@@ -1,0 +1,315 @@
+"""The receiving side of `pickler`: the functions that its pickles call in order to rebuild functions and classes.
+
+The receiver is either the program, which loads results, or one of its runners, which loads definitions. In a runner,
+`receiver` is told of each global that is built or read, so that it can bind globals just when they are needed.
+
+A pickle that contains code or refers to a global names this module. `program` relies on that to recognize such pickles.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import io
+import linecache
+import marshal
+import pickle
+import sys
+import types
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final, Protocol
+
+from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping.definitions import MAIN, GlobalName, UnpackedDefinition
+from zcluster.shipping.pickling import classes, cloudpickle_internals
+from zcluster.shipping.pickling.modules import add_carried_globals, attribute, globals_of, originals
+from zcluster.shipping.pickling.plain import BoundedFile
+from zcluster.shipping.pickling.value_types import CONTAINERS, PLAIN
+from zcluster.tasks.protocol import Definition
+
+PlainName = tuple[str, str]
+"""A `GlobalName` inside a pickle. A plain tuple is shorter, and the picklers pass over it at no cost."""
+
+
+class Receiver(Protocol):
+    """Binds the globals of another program in this process. `globals.binding` implements it."""
+
+    def made(self, name: GlobalName, serial: int, value: Any) -> Any:
+        """Note that a global's object exists. It may be incomplete, but other objects can refer to it from here on.
+
+        Returns:
+            The value, or the object that was already made while the arguments for this one were loaded.
+        """
+
+    def need_now(self, name: GlobalName) -> None:
+        """Provide the global's object, even if the global is being bound."""
+
+    def need(self, names: Iterable[GlobalName]) -> None:
+        """Bind these globals as the current context defines them, because they are about to be read."""
+
+    def need_soon(self, names: Iterable[GlobalName]) -> None:
+        """Bind these globals as soon as the class that is being built, if any, is complete."""
+
+    def begin_class(self) -> None:
+        """Note that a class is being built."""
+
+    def end_class(self) -> None:
+        """Note that the class that was begun last is complete."""
+
+    def shared(self, token: int, copy: Any) -> Any:
+        """Return the single object that several globals contain; see `globals.aliases`."""
+
+    def is_filled(self, cell: types.CellType) -> bool:
+        """Return whether the cell is shared with a function that arrived earlier."""
+
+    def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
+        """Return the value for a class attribute that the program has sent again; see `globals.merging`."""
+
+    def known_function(self, name: GlobalName, serial: int) -> types.FunctionType | None:
+        """Return the function that an earlier definition of the same function built, or None."""
+
+    def need_module(self, module: str) -> None:
+        """Bind all globals of a module that is sent by value."""
+
+    def need_all(self) -> None:
+        """Bind all globals."""
+
+    def scattered(self, key: bytes) -> Any:
+        """Return a scattered value, always as the same object."""
+
+
+receiver: Receiver | None = None
+"""Set in a runner; None in the program."""
+
+
+class _Unpickler(pickle.Unpickler):
+    """Resolves the persistent ids in the value of a global: (module, variable), or (token, copy)."""
+
+    def persistent_load(self, key: tuple[Any, Any]) -> Any:
+        if type(key[0]) is str:
+            return refer(*key)
+        return key[1] if receiver is None else receiver.shared(*key)
+
+
+def load(data: bytes | memoryview) -> Any:
+    """Unpickle the output of `pickler.Pickler` in any style."""
+    return _Unpickler(io.BytesIO(data)).load()
+
+
+def load_definition(definition: Definition) -> Any:
+    """Unpickle the data of a definition."""
+    return load(UnpackedDefinition(definition).data)
+
+
+# -- references --------------------------------------------------------------------------------------------------------
+def refer(module: str, variable: str) -> Any:
+    """Return the value of a global in this process."""
+    if receiver is not None:
+        receiver.need_now(GlobalName(module, variable))
+    namespace = globals_of(module)
+    if variable in namespace or module.startswith("="):
+        return namespace[variable]
+    return getattr(sys.modules[module], variable)  # a module's `__getattr__` may create it on first use
+
+
+class Reference:
+    """Pickles as the receiver's value of a global."""
+
+    def __init__(self, name: GlobalName) -> None:
+        self.name = name
+
+    def __reduce__(self) -> Any:
+        return refer, tuple(self.name)
+
+
+def find_module(module: str) -> types.ModuleType:
+    """Return a module that is sent by value, with all its globals bound."""
+    namespace = globals_of(module)
+    if receiver is not None:
+        receiver.need_module(module)
+    return sys.modules["__main__" if module == MAIN else namespace["__name__"]]
+
+
+own_scattered: Final[weakref.WeakValueDictionary[bytes, Any]] = weakref.WeakValueDictionary()
+"""The handles that this process has created, by the keys of their definitions."""
+
+
+def find_scattered(key: bytes) -> Any:
+    """Return the value behind a `Scattered` handle."""
+    own = own_scattered.get(key)
+    if own is not None:
+        return load_definition(own.definition)
+    assert receiver is not None
+    return receiver.scattered(key)
+
+
+def original(module: str, path: str) -> Any:
+    """Return a module's attribute as its import defined it, even if the program has replaced it."""
+    imported = importlib.import_module(module)
+    name = GlobalName(module, path)
+    return originals[name] if name in originals else attribute(imported, path)
+
+
+# -- functions ---------------------------------------------------------------------------------------------------------
+def new_cell() -> types.CellType:
+    return types.CellType()
+
+
+def cell_content(cell: types.CellType) -> tuple[Any, ...]:
+    """Return the content of a cell as a tuple of one item, or an empty tuple for an empty cell."""
+    try:
+        return (cell.cell_contents,)
+    except ValueError:
+        return ()
+
+
+def make_function(
+    plain_name: PlainName, serial: int, code: bytes, cells: tuple[types.CellType, ...] | None, reads: tuple[str, ...]
+) -> types.FunctionType:
+    """Return a function without its attributes, which `set_function` adds.
+
+    Args:
+        plain_name: (module, "") unless the function is the value of a global.
+        serial: of the global. A function with the serial of an earlier one is the same function, changed in place.
+        reads: the globals of its module that it reads.
+    """
+    name, body = GlobalName(*plain_name), marshal.loads(code)
+    function = receiver.known_function(name, serial) if receiver is not None and serial else None
+    if function is not None and len(function.__code__.co_freevars) == len(body.co_freevars):
+        function.__code__ = body
+    else:
+        function = types.FunctionType(body, globals_of(name.module), None, None, cells)
+    if receiver is not None:
+        if name.variable:
+            receiver.made(name, serial, function)
+        receiver.need_soon([GlobalName(name.module, read) for read in reads])
+    return function
+
+
+def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
+    for cell, content in zip(function.__closure__ or (), state.pop("cells"), strict=True):
+        if content and not (receiver is not None and receiver.is_filled(cell)):
+            cell.cell_contents = content[0]
+    for name in state.pop("imports"):
+        with suppress(ImportError):  # the task fails only if it uses the module
+            importlib.import_module(name)
+    for file, first, text in state.pop("source"):
+        _add_source(file, first, text)
+    if "globals" in state:
+        add_carried_globals(function.__globals__, state.pop("globals"))
+    function.__dict__.clear()
+    function.__dict__.update(state.pop("attributes"))
+    for name, value in state.items():
+        setattr(function, name, value)
+    if sys.version_info >= (3, 14) and (annotations := state["__annotations__"]):
+        function.__annotate__ = functools.partial(_annotate, annotations)  # `singledispatch` and `wraps` read only this
+
+
+if sys.version_info >= (3, 14):
+
+    def _annotate(annotations: dict[str, Any], wanted_format: int) -> dict[str, Any]:
+        import annotationlib
+
+        as_text = wanted_format == annotationlib.Format.STRING
+        return annotationlib.annotations_to_string(annotations) if as_text else dict(annotations)
+
+
+def _add_source(file: str, first: int, text: list[str]) -> None:
+    """Let tracebacks show source lines that are in no file here."""
+    lines = list(linecache.getlines(file))
+    lines += ["\n"] * (first + len(text) - len(lines))
+    lines[first : first + len(text)] = text
+    linecache.cache[file] = (sum(map(len, lines)), None, lines, file)
+
+
+# -- classes -----------------------------------------------------------------------------------------------------------
+BASELINE_BYTES_MAX: Final = 1 << 20
+own_classes: Final[weakref.WeakSet[type]] = weakref.WeakSet()
+"""The classes that this process has defined, and sent by value."""
+
+
+def make_class(plain_name: PlainName, make: Callable[..., type], args: tuple[Any, ...]) -> type:
+    """Return the class that came before under the same number, or a new one without attributes: see `set_class`.
+
+    The last of `args` is None, or the globals that the annotations of the class name.
+    """
+    name, cls = GlobalName(*plain_name), classes.build(make, args)
+    if receiver is not None:
+        if name.variable:
+            receiver.made(name, 0, cls)
+        receiver.begin_class()
+        receiver.need_soon([GlobalName(*read) for read in args[-1] or ()])
+    return cls
+
+
+def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[str, Any]]]) -> None:
+    """Give a class its attributes, and delete those that only an earlier definition had."""
+    (attributes, _), members = state
+    if cls not in own_classes:  # otherwise the class has come back to its owner, where it may be newer
+        before = classes.received.get(cls, {})
+        _update_class(cls, attributes, before.keys() - attributes.keys())
+        for name, own in members.items():
+            vars(cls.__members__[name]).update(own)
+    if receiver is not None:
+        receiver.end_class()
+
+
+def patch_class(cls: type, changes: tuple[dict[str, Any], list[str]]) -> None:
+    """Apply the changes that the program has made to an inherited class."""
+    if receiver is not None:
+        _update_class(cls, *changes)
+
+
+def _update_class(cls: type, attributes: dict[str, Any], removed: Iterable[str]) -> None:
+    """Set the program's attributes, keeping the data that tasks and the initializer have put into them."""
+    before, removed = classes.received.get(cls, {}), set(removed)
+    classes.received[cls] = {name: before[name] for name in before.keys() - removed} | baselines(attributes)
+    merged = dict(attributes)
+    for name in attributes.keys() & before.keys() & vars(cls).keys():
+        if before[name] is not None and receiver is not None:
+            with suppress(Exception):
+                merged[name] = receiver.merged(vars(cls)[name], pickle.loads(before[name]), attributes[name])
+    classes.fill(cls, merged, removed)
+
+
+def baselines(attributes: Mapping[str, Any]) -> dict[str, bytes | None]:
+    """Return the pickle of each attribute that is plain data, and None for the others."""
+    pickles: dict[str, bytes | None] = dict.fromkeys(attributes)
+    for name, value in attributes.items():
+        if receiver is not None and name[:2] != "__" and (type(value) in PLAIN or type(value) in CONTAINERS):
+            with suppress(Exception):
+                pickle.dump(value, file := BoundedFile(BASELINE_BYTES_MAX), 5)
+                pickles[name] = file.getvalue()
+    return pickles
+
+
+def own_class(number: str, name: str) -> type:
+    """Return the class that this process knows under that number. Raises: LookupError."""
+    cls = cloudpickle_internals.numbered_classes().get(number)
+    if cls is None:
+        raise LookupError(f"the class {name} no longer exists in this process")
+    return cls
+
+
+# -- other values ------------------------------------------------------------------------------------------------------
+def make_global(plain_name: PlainName, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Build the value of a global, and let other objects refer to it before it is complete."""
+    name, value = GlobalName(*plain_name), make(*args)
+    return value if receiver is None or not name.variable else receiver.made(name, 0, value)
+
+
+def make_exception(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
+    """Build an exception with these `args` without calling its own `__init__`, which may take other arguments."""
+    error = cls.__new__(cls, *args)
+    with suppress(TypeError):
+        vars(_builtin_base(cls))["__init__"](error, *args)
+    return error
+
+
+def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
+    return next(one for one in cls.__mro__ if one.__module__ == "builtins" and "__init__" in vars(one))
+
+
+keep_pickled_names(__name__)

@@ -1,0 +1,96 @@
+"""Classify values by their type, without running any of their code.
+
+plain     numbers, strings, bytes and None
+frozen    cannot change in place, so that comparing identities is enough to detect a change
+"""
+
+from __future__ import annotations
+
+import _thread
+import enum
+import functools
+import re
+import types
+import typing
+from typing import Any, Final
+
+from zcluster.release.moved import keep_pickled_names
+
+ABSENT: Final = object()
+"""Stands for a global, an attribute or an item that does not exist."""
+CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__annotate_func__", "__msgspec_cache__"))
+"""Attributes that appear in a class when it is merely used."""
+PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
+CONTAINERS: Final = frozenset((dict, list, set, bytearray))
+HEAP_TYPE: Final = 1 << 9
+_IMMUTABLE_TYPE: Final = 1 << 8
+_FROZEN: Final = PLAIN | frozenset(
+    (
+        *(type(...), type(NotImplemented), range, slice, object, property, staticmethod, classmethod, re.Pattern),
+        *(types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.CodeType, types.GenericAlias),
+        *(types.MemberDescriptorType, types.GetSetDescriptorType, types.WrapperDescriptorType, types.UnionType),
+        *(types.MethodDescriptorType, types.ClassMethodDescriptorType, functools._lru_cache_wrapper),
+        *(typing.TypeVar, typing.NewType, _thread.LockType, _thread.RLock, functools.cached_property),
+    )
+)
+_FROZEN_BY_NAME: Final = frozenset(
+    f"{module}.{name}"  # by name, so that the modules need not be imported
+    for module, names in {
+        "datetime": ("datetime", "date", "time", "timedelta", "timezone"),
+        "_struct": ("Struct",),
+        "typing": ("TypeAliasType", "ParamSpec", "TypeVarTuple"),
+        "decimal": ("Decimal",),
+        "fractions": ("Fraction",),
+        "uuid": ("UUID",),
+        "pathlib": ("PosixPath", "PurePosixPath"),
+        "multiprocessing.connection": ("Connection",),
+        "multiprocessing.queues": ("Queue", "JoinableQueue", "SimpleQueue"),
+        "multiprocessing.synchronize": (
+            *("Lock", "RLock", "Semaphore", "BoundedSemaphore", "Condition", "Event", "Barrier"),
+        ),
+        "multiprocessing.sharedctypes": ("Synchronized", "SynchronizedArray", "SynchronizedString"),
+    }.items()
+    for name in names
+)
+"""Types that are immutable, are tracked by their parts (functions), or have no state that is sent (locks)."""
+_MUTABLE: Final = frozenset((dict, list, set, bytearray, object, types.CellType, types.SimpleNamespace))
+_WITHOUT_IDENTITY: Final = frozenset(("builtins", "typing", "types", "dataclasses", "functools", "logging", "pickle"))
+_IMMUTABLE: Final = PLAIN | {tuple, frozenset}
+
+
+def is_frozen(value: Any) -> bool:
+    """Return whether comparing identities is enough to detect a change of the value."""
+    kind = type(value)
+    if kind in _FROZEN:
+        return True
+    if kind in (tuple, frozenset):
+        return all(map(is_frozen, value))
+    return issubclass(kind, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
+
+
+def has_identity(value: Any) -> bool:
+    """Return whether a task could tell the object from a copy."""
+    kind = type(value)
+    if kind in _IMMUTABLE:
+        return False
+    if kind in _MUTABLE or kind.__module__ == "_thread":
+        return True
+    if kind is types.FunctionType:
+        return "<" in value.__qualname__  # other functions are found by their name
+    module = str(kind.__module__)
+    if module.startswith("numpy") and kind.__name__.endswith("DType"):
+        return False
+    return module not in _WITHOUT_IDENTITY and not is_frozen(value)
+
+
+def is_plain_instance(value: Any) -> bool:
+    """Return whether all of the object's state is in its `__dict__`."""
+    if type(value) is types.SimpleNamespace:
+        return True
+    return bool(type(value).__dictoffset__) and all(
+        cls.__flags__ & (HEAP_TYPE | _IMMUTABLE_TYPE) == HEAP_TYPE and not vars(cls).get("__slots__")
+        for cls in type(value).__mro__[:-1]
+    )
+
+
+keep_pickled_names(__name__)

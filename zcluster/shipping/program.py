@@ -1,0 +1,673 @@
+"""The client's entry to this package: turn a submitted function into definitions and a context.
+
+    rate = 2                               `Variable` --.
+    def price(n): return n * rate          `Variable` --+--> Selection --> context --.
+    pool.submit(price, 3)                  `Target`, the function that is called ----+--> PreparedCall
+
+The path of a submit:
+
+    prepare_call --> prepare --> nothing has changed: the cached `PreparedCall`, in a few microseconds
+         |              '------> _prepare: scan the globals, _find_target, Selector.select, _context
+         '---------> add_arguments --> payload.dump_parts; then _widen, if the arguments refer to the program
+
+A context holds one `Selection`: the globals that the call names, and as many more as its `Reach` requires. Not here:
+making it (`selection`), pickling the globals (`globals.variables`), and describing modules and settings (`setup`).
+
+Threads: any thread may submit. `_lock` guards the tables of all programs; the fast path reads `_cached` without it.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import types
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from zcluster.client.shield import reentered, shielded
+from zcluster.errors import Unpicklable
+from zcluster.shipping import calls, description, inputs, payload
+from zcluster.shipping.calls import Outcome
+from zcluster.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind, PreparedCall, ResolvedContext, pack
+from zcluster.shipping.globals.changes import ChangeDetector, Snapshot, all_unchanged
+from zcluster.shipping.globals.reach import is_harmless_import, is_reflective, names_in_strings, track_code
+from zcluster.shipping.globals.references import References, Scattered, recording
+from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
+from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling.bytecode import CODES_MAX
+from zcluster.shipping.pickling.futures import Futures, current
+from zcluster.shipping.pickling.modules import forget_old_modules, globals_of, is_importable
+from zcluster.shipping.pickling.pickler import ARGUMENT, LOCAL_RESULT, Pickler
+from zcluster.shipping.pickling.placeholders import FORK
+from zcluster.shipping.pickling.plain import Keep, plain_pickle
+from zcluster.shipping.pickling.rebuild import load_definition, own_scattered
+from zcluster.shipping.pickling.value_types import is_frozen
+from zcluster.shipping.selection import Reach, Selection, Selector, mentions
+from zcluster.shipping.setup import logs
+from zcluster.shipping.setup.environment import Environment
+from zcluster.shipping.setup.preparation import SetupDescriber
+from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
+from zcluster.tasks.shared_files import ClientFiles, Lent
+from zcluster.transport import liveness
+
+K = TypeVar("K")
+V = TypeVar("V")
+TARGETS_MAX: Final = 256
+TARGETS_BYTES_MAX: Final = 64 << 20
+"""Bounds on the cache of submitted functions. One function may hold much data, as `lambda: use(image)` does."""
+CONTEXTS_MAX: Final = 16
+SLOW_S: Final = 0.001
+NAME_ATTRIBUTE: Final = "__zcluster_name__"
+"""Of a function that only calls another: the name under which its runs are counted."""
+
+_BY_VALUE: Final = rebuild.make_function.__module__.encode()  # the module's name as pickles spell it
+"""Occurs in every pickle that contains code, or refers to a global or to a scattered value."""
+
+
+class Target:
+    """A function that was submitted.
+
+    Attributes:
+        function: a weak reference to it, because it may hold much data.
+        detector: None if it holds mutable data, so that only pickling it again reveals a change.
+        reads: the globals that its pickle refers to.
+        reach: how much of the program its own code can get at.
+        handles: the scattered values that it refers to.
+    """
+
+    __slots__ = ("definition", "detector", "function", "handles", "reach", "reads")
+
+    def __init__(self, function: Callable[[], Any], definition: Definition, detector: ChangeDetector | None) -> None:
+        self.function = function
+        self.definition = definition
+        self.detector = detector
+        self.reads: tuple[GlobalName, ...] = ()
+        self.reach = Reach.CODE
+        self.handles: tuple[Scattered, ...] = ()
+
+
+class _CachedCall(msgspec.Struct, frozen=True):
+    """The answer to the next submit of a function, provided that nothing has changed."""
+
+    function: Callable[..., Any]
+    options: Options
+    prepared: PreparedCall
+    selection: Selection
+    detector: ChangeDetector | None  # None if the selection covers all parts of the function
+    big: list[Snapshot]  # the big data that it reads
+
+
+class Program:
+    """The running program, as its runners need to know it.
+
+    A process has one (`current`), and another for each pool that needs runners of its own, such as one with an
+    initializer.
+
+    Args:
+        initializer: called with `initargs` once in each runner, before its first task.
+        tasks_max: a runner exits after this many tasks.
+        environment: environment variables that replace the program's own in its runners.
+        seeds: a seed that the top of the script gives to `numpy.random` also applies in the runners, as it does with
+            `multiprocessing`.
+    """
+
+    _current: Program | None = None
+    is_self_contained = False
+    """Its runners need nothing of the cluster's Python; see `unchanging`."""
+
+    def __init__(
+        self,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        tasks_max: int | None = None,
+        environment: Mapping[str, str] | None = None,
+        seeds: bool = True,
+    ) -> None:
+        self._overrides = {os.fsencode(name): os.fsencode(value) for name, value in (environment or {}).items()}
+        self._seeds = seeds
+        self._initializer = initializer
+        self._initargs = initargs
+        self._tasks_max = tasks_max
+        self._shared = False
+        self._warned = False
+        self._reset()
+        with _lock:  # another thread may be iterating over the set
+            _programs.add(self)
+
+    def _reset(self) -> None:
+        """Start with empty caches. Also called after a fork, because the child is a separate program."""
+        self._variables = Variables()
+        self._fork_address = ""
+        self._setup = SetupDescriber(self._variables, self._seeds)
+        self._setup_due = True
+        self._seen_code: set[int] = set()  # of functions that were submitted since the set-up was read
+        self._definition: Definition | None = None
+        self._initializer_definitions: list[Definition] = []  # in every context
+        self._environment = Environment()
+        self._changed_environment: Definition | None = None
+        self._log_code: list[Definition] = []  # in every context
+        self._log_code_of: Environment | None = None
+        self._log_code_reads = False  # the log code refers to globals of the program
+        self._first_log_number = 0
+        self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
+        self._targets: OrderedDict[int, Target] = OrderedDict()
+        self._cached: dict[int, _CachedCall] = {}
+        self._selector = Selector(self._variables, self._setup, on_replaced=self._cached.clear)
+        self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
+
+    @classmethod
+    @shielded
+    def current(cls) -> Program:
+        """Return the default program of this process."""
+        if Program._current is None:
+            with _creating_lock:
+                if Program._current is None:
+                    Program._current = Program()
+        return Program._current
+
+    @classmethod
+    def shared(cls) -> Program:
+        """Return a program for functions named on a command line. Commands with equal environments share runners."""
+        program = cls()
+        program._shared = True
+        return program
+
+    def before_fork(self, address: str) -> None:
+        """Record the program's state just before the fork from which its runners will descend.
+
+        Args:
+            address: where the forked process accepts requests for runners.
+        """
+        self._fork_address = address
+        self._first_log_number = logs.before_fork()
+        from zcluster.shipping.globals.inherited import Inheritance
+
+        with _lock:
+            initializer = None if self._initializer is None else (self._initializer, self._initargs)
+            inheritance = Inheritance(address, initializer)
+            self._environment = Environment()
+            self._variables.inherit(inheritance)
+            # If they are too big to survey, later changes of the globals that they read are missed.
+            with suppress(Exception):
+                self._variables.wanted.update(self._variables.survey(self._initializer).reads)
+                self._variables.survey(self._initargs, LIGHT_BYTES_MAX)
+            self._setup.inherit(inheritance)
+            inheritance.surveying = False
+
+    # -- preparing calls -----------------------------------------------------------------------------------------------
+    def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
+        """Return the definitions that a call of `function` needs at this moment. Raises: Unpicklable."""
+        cached = self._cached.get(id(function))
+        if (
+            cached is not None
+            and cached.function is function
+            and cached.options is options
+            and cached.selection.detector.unchanged()
+            and self._environment.unchanged()
+            and (cached.detector is None or cached.detector.unchanged())
+            and (not cached.big or self._big_unchanged(cached.big))
+        ):
+            return cached.prepared
+        return self._prepare_locked(function, options)
+
+    @shielded
+    def _prepare_locked(self, function: Callable[..., Any], options: Options) -> PreparedCall:
+        if _lock._is_owned():  # type: ignore[attr-defined]
+            raise reentered("submitting a task")
+        with _lock:
+            return self._prepare(function, options)
+
+    def prepare_call(
+        self,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        options: Options = DEFAULT,
+        files: ClientFiles | None = None,
+    ) -> tuple[PreparedCall, bytes, Buffers]:
+        """Do `prepare` and then `add_arguments`. Raises: Unpicklable."""
+        return self.add_arguments(self.prepare(function, options), args, kwargs, files)
+
+    @shielded
+    def add_arguments(
+        self,
+        prepared: PreparedCall,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        files: ClientFiles | None = None,
+        futures: Futures | None = None,
+    ) -> tuple[PreparedCall, bytes, Buffers]:
+        """Pickle the arguments for a prepared function.
+
+        Args:
+            files: where to put large arguments.
+            futures: receives the futures among the arguments. If there are any, the call needs `join_results`.
+
+        Returns:
+            The call, with a wider context if the arguments need one, then the data and the buffers of the arguments.
+
+        Raises:
+            Unpicklable: an argument cannot be pickled.
+        """
+        if not args and not kwargs:
+            return prepared, payload.NO_ARGUMENTS, None
+        args = payload.set_apart(args)
+        value = (args, kwargs) if kwargs else args
+        references = None
+        outer, current.futures = current.futures, futures  # `collecting`, inlined
+        try:
+            data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
+            if data.find(_BY_VALUE) >= 0:  # faster than `in`
+                with recording() as references:
+                    data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
+        except Exception as error:
+            name = prepared.function.name.rpartition(":")[2]
+            culprit = payload.culprit(args, kwargs, self._variables.dump_by_value)
+            raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
+        finally:
+            current.futures = outer
+        if references is not None or futures:
+            prepared = self._widen(prepared, data, references or References(), has_inputs=bool(futures))
+        elif data.find(payload.BY_NAME) >= 0 or (self._variables.others and self._variables.may_name_own_code(data)):
+            prepared = self._widen(prepared, data, References())
+        if views is None:
+            return prepared, data, None
+        if files is None:
+            return prepared, b"", [data, *map(bytes, views)]
+        return prepared, *files.lend([data, *views])
+
+    def dump_result(self, value: Any, files: ClientFiles | None = None) -> inputs.Encoded:
+        """Pickle the result of a future that has no encoded form, for `join_results`. Raises: Unpicklable."""
+        try:
+            with recording() as references:
+                data, views = payload.dump_parts(value, self._variables.dump_by_value)
+            if references.handles:
+                raise Unpicklable("it holds a handle from scatter(); pass that as an argument of its own")
+        except Exception as error:
+            kind = type(value).__name__
+            raise Unpicklable(
+                f"the result of a future among the arguments (a {kind}) cannot be pickled: {error}"
+            ) from error
+        if views is None:
+            return data, None
+        return (b"", [data, *map(bytes, views)]) if files is None else files.lend([data, *views])
+
+    def join_results(
+        self, data: bytes, buffers: Buffers, results: Iterable[inputs.Encoded], files: ClientFiles | None = None
+    ) -> inputs.Encoded:
+        """Return arguments from `add_arguments` with the results of their futures, in order. Raises: Unpicklable."""
+        try:
+            return inputs.join((data, buffers), results, self._variables.dump_by_value, files)
+        except Exception as error:
+            raise Unpicklable(f"the result of a future among the arguments cannot be sent: {error}") from error
+
+    @shielded
+    def scatter(self, value: Any, name: str = "") -> Any:
+        """Return a `Scattered` handle for a value that is sent only once to each runner. Raises: Unpicklable."""
+        with _lock:
+            try:
+                data = self._variables.dump_by_value(value, None, False)
+            except Exception as error:
+                raise Unpicklable(f"a {type(value).__name__} cannot be pickled: {error}") from error
+        blob = pack(Kind.SCATTERED, UNNAMED, data)
+        handle = Scattered(Definition(self._variables.key(), blob, name or type(value).__name__))
+        own_scattered[handle.definition.key] = handle
+        return handle
+
+    def run_here(self, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> Outcome:
+        """Run a call in this process and thread, as a runner would."""
+        if isinstance(buffers, Lent):
+            buffers = buffers.read()
+        try:
+            function = load_definition(prepared.function)
+        except BaseException as error:
+            return calls.failed_call(error)
+        reload = partial(load_definition, prepared.function) if prepared.function.blob[0] == Kind.FRESH else None
+        return calls.run_call(function, data, buffers, flags, _dump_local_result, reload=reload)
+
+    # -- checking for changes ------------------------------------------------------------------------------------------
+    def _big_unchanged(self, big: list[Snapshot]) -> bool:
+        """Compare big data, and tell the user once if that is slow."""
+        began = time.perf_counter()
+        unchanged = all_unchanged(big)
+        if not self._warned and time.perf_counter() - began > SLOW_S:
+            self._warned = True
+            slowest = max(big, key=_size)
+            name = self._variables.names.get(id(slowest.value))
+            import logging
+
+            logging.getLogger("zcluster").info(
+                "Checking the global %s for changes takes more than a millisecond at each submit. If it no longer "
+                "changes, scatter() it and pass the handle to the tasks.",
+                name.variable if name else f"a {type(slowest.value).__name__}",
+            )
+        return unchanged
+
+    def _forget_modules(self, gone: set[str]) -> None:
+        self._variables.forget_modules(gone)
+        for key, target in list(self._targets.items()):
+            if any(read.module in gone for read in target.reads):
+                del self._targets[key]
+        self._selector.forget_all()
+        self._cached.clear()
+
+    # -- the slow path: something is new or has changed ----------------------------------------------------------------
+    def _prepare(self, function: Callable[..., Any], options: Options) -> PreparedCall:
+        if forgotten := forget_old_modules():
+            for program in _programs:
+                program._forget_modules(forgotten)
+        self._variables.scan()
+        if self._variables.forget_scattered():
+            self._selector.forget_shared()
+            self._cached.clear()
+        if not self._environment.all_unchanged():
+            self._environment = Environment()
+            if self._definition is not None:
+                data = plain_pickle(self._environment.describe(self._overrides))
+                self._changed_environment = self._variables.define(Kind.ENVIRONMENT, UNNAMED, data)
+        self._own_definition()
+        self._refresh_setup(function)
+        if self._initializer is not None and not self._initializer_definitions:
+            self._define_initializer()
+        if self._log_code_of is not self._environment:
+            self._define_log_code()
+        target = self._find_target(function)
+        selection, big = self._selector.select(target.reads, self._reach(target))
+        context = self._context(selection, options, target.handles)
+        prepared = PreparedCall(target.definition, context)
+        if target.detector is not None:
+            self._cached[id(function)] = _CachedCall(
+                function, options, prepared, selection, target.detector or None, big
+            )
+        self._targets[id(function)] = target
+        self._targets.move_to_end(id(function))
+        for key in _trim(self._targets, target.definition, lambda entry: entry.definition):
+            self._cached.pop(key, None)
+        return prepared
+
+    def _refresh_setup(self, function: Callable[..., Any]) -> None:
+        """Read modules and settings again if a pool was opened, the function is new, or a checked part has changed."""
+        inner = getattr(function, "func", function) if type(function) is partial else function
+        inner = inner.__func__ if type(inner) is types.MethodType else inner
+        key = id(inner.__code__ if type(inner) is types.FunctionType else inner if _is_reusable(inner) else type(inner))
+        setup = self._setup
+        if self._shared or not (self._setup_due or key not in self._seen_code or not setup.unchanged()):
+            return
+        if self._setup_due or len(self._seen_code) > CODES_MAX:
+            self._seen_code.clear()
+        self._seen_code.add(key)
+        self._setup_due = False
+        setup.refresh()
+        self._selector.follow_setup()
+        self._cached.clear()
+
+    def _find_target(self, function: Callable[..., Any]) -> Target:
+        """Return the cached target if the function is unchanged, or else pickle it. Raises: Unpicklable."""
+        cached = self._targets.get(id(function))
+        if cached is not None and cached.function() is not function:
+            cached = None
+        if cached is not None and cached.detector is not None and cached.detector.unchanged():
+            return cached
+        reusable = _is_reusable(function)
+        if reusable and (type(function) is types.BuiltinFunctionType or is_importable(function)):
+            target = Target(
+                _weak_reference(function, self._targets),
+                self._define_target(function, plain_pickle(function), cached, True),
+                ChangeDetector(),
+            )
+            target.reach = Reach.NAMES if is_harmless_import(function) else Reach.CODE
+            return target
+        pickler = Pickler(ARGUMENT, self._variables.names, inheritance=self._variables.inheritance)
+        try:
+            with recording() as references:
+                data = pickler.dumps(function)
+        except Exception as error:
+            name = getattr(function, "__qualname__", repr(function))
+            raise Unpicklable(f"the function {name} cannot be pickled: {error}") from error
+        unknown = [module for module, _ in pickler.reads if module not in self._variables.modules]
+        if unknown:
+            self._variables.modules.update((module, {}) for module in unknown)
+            self._variables.scan()
+            return self._find_target(function)
+        detector = ChangeDetector()
+        held, harmless = track_code(detector, pickler)
+        is_reference = bool(pickler.reads) and not pickler.functions
+        definition = self._define_target(function, data, cached, reusable and not is_reference)
+        steady = reusable and all(map(is_frozen, held))
+        target = Target(_weak_reference(function, self._targets), definition, detector if steady else None)
+        target.reads, target.handles = tuple(pickler.reads), tuple(references.handles)
+        if is_reflective(pickler):
+            target.reach = Reach.ALL
+            target.reads += tuple(names_in_strings(pickler))
+        elif steady and harmless and (pickler.reads or pickler.functions or is_harmless_import(function)):
+            target.reach = Reach.NAMES
+        return target
+
+    def _define_target(
+        self, function: Callable[..., Any], data: bytes, known: Target | None, unique: bool
+    ) -> Definition:
+        """Return a definition for a pickled function, reusing an earlier one that has the same bytes.
+
+        Args:
+            unique: reuse only this function's own. Another with the same bytes may still differ, because it has its own
+                state in the runner or was imported again.
+        """
+        kind = Kind.FUNCTION if _is_reusable(function) else Kind.FRESH
+        blob = pack(kind, UNNAMED, data)
+        if known is not None and known.definition.blob == blob:
+            return known.definition
+        definition = Definition(self._variables.key(), blob, _display_name(function))
+        if unique:
+            return definition
+        definition = self._by_blob.setdefault(blob, definition)
+        self._by_blob.move_to_end(blob)
+        _trim(self._by_blob, definition, lambda known: known)
+        return definition
+
+    def _reach(self, target: Target) -> Reach:
+        """Return the reach of a call, which other code of the program in the same runner may widen."""
+        meets_other_code = (
+            self._initializer_definitions or self._log_code_reads or target.definition.key in self._given_objects
+        )
+        return max(target.reach, Reach.CODE) if meets_other_code else target.reach
+
+    def _context(self, selection: Selection, options: Options, handles: Iterable[Scattered]) -> ResolvedContext:
+        """Return the context for a selection, with the scattered values that its variables or `handles` refer to."""
+        environment = [] if self._changed_environment is None else [self._changed_environment]
+        common = [*environment, *self._setup.definitions, *self._log_code, *self._initializer_definitions]
+        if [one.key for one in common] != [one.key for one in selection.common]:
+            selection.contexts, selection.common = {}, common
+        context = selection.contexts.get(options)
+        if context is None:
+            own = [v.definition for v in selection.variables.values() if v.definition is not None]
+            sent = {h.definition.key: h.definition for v in selection.variables.values() for h in v.handles}
+            if eager := selection.eager():
+                own.append(self._variables.define(Kind.EAGER, UNNAMED, plain_pickle(eager)))
+            context = selection.contexts[options] = self._make_context([*common, *own, *sent.values()], options)
+        return self._add_handles(context, handles)
+
+    def _make_context(self, needs: list[Definition], options: Options) -> ResolvedContext:
+        program = self._own_definition()
+        wire = Context(self._variables.key(), program.key, tuple(need.key for need in needs), b"", options)
+        return ResolvedContext(wire, (program, *needs))
+
+    def _add_handles(self, context: ResolvedContext, handles: Iterable[Scattered]) -> ResolvedContext:
+        """Return the context with the scattered values added. Each handle owns its contexts, so they go with it."""
+        for handle in handles:
+            if handle.definition.key not in context.wire.needs:
+                extended = handle.contexts.get(context.wire.key)
+                if extended is None:
+                    if len(handle.contexts) >= CONTEXTS_MAX:
+                        handle.contexts.clear()
+                    extended = self._make_context([*context.definitions[1:], handle.definition], context.wire.options)
+                    handle.contexts[context.wire.key] = extended
+                context = extended
+        return context
+
+    # -- arguments that refer to the program ---------------------------------------------------------------------------
+    @shielded
+    def _widen(
+        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool = False
+    ) -> PreparedCall:
+        """Return the call with a context that also has what its pickled arguments refer to.
+
+        Args:
+            has_inputs: the arguments will include results of tasks, which may refer to all that those could reach.
+        """
+        context = prepared.context
+        names_code = has_inputs or self._variables.may_name_own_code(data)
+        if references.reads or (names_code and not self._selector.covers(context, data, has_inputs)):
+            with _lock:
+                context = self._select_again(prepared, data, references, has_inputs)
+        return PreparedCall(prepared.function, self._add_handles(context, references.handles))
+
+    def _select_again(
+        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool
+    ) -> ResolvedContext:
+        """Return a context for the function and its arguments together."""
+        self._mark_given_objects(prepared.function)
+        self._variables.scan()
+        if has_inputs:
+            self._selector.want_named()
+        reach = Reach.ALL if references.reflective else max(Reach.CODE, self._selector.reach_of(prepared.context))
+        handles: tuple[Scattered, ...] = ()
+        target = next((one for one in list(self._targets.values()) if one.definition is prepared.function), None)
+        if target is not None:
+            reach, handles = max(reach, target.reach), target.handles
+            self._variables.wanted.update(dict.fromkeys(target.reads))  # `prepare` has compared them
+        named = [name for name in self._variables.functions if mentions(data, name.variable.encode())]
+        selection, _ = self._selector.select((*references.reads, *named), reach)
+        return self._context(selection, prepared.context.wire.options, handles)
+
+    def _mark_given_objects(self, function: Definition) -> None:
+        """Note that a function is called with objects of the program, through which it may reach any global."""
+        if function.key not in self._given_objects:
+            # A function that is dropped here is marked again at its next such call.
+            if len(self._given_objects) > 2 * TARGETS_MAX:
+                self._given_objects &= {target.definition.key for target in list(self._targets.values())}
+            self._given_objects.add(function.key)
+            self._cached.clear()
+
+    # -- definitions that every context has ----------------------------------------------------------------------------
+    @shielded
+    def definition(self) -> Definition:
+        """Return the definition from which runners are started, for a pool that is being opened.
+
+        The next submit reads the set-up again.
+        """
+        with _lock:
+            self._setup.pools += 1
+            self._setup_due = True
+            self._cached.clear()
+            return self._own_definition()
+
+    def _own_definition(self) -> Definition:
+        if self._definition is None:
+            self._definition = self._describe_program()
+        return self._definition
+
+    def _describe_program(self) -> Definition:
+        environment = self._environment.describe(self._overrides)
+        if self._shared:
+            blob = plain_pickle(description.describe_shared(environment))
+            return Definition(blake2b(blob, digest_size=16).digest(), blob, SHARED)
+        keep = self is not Program._current
+        program = description.describe(environment, self._tasks_max, fork_address=self._fork_address, keep=keep)
+        return Definition(self._variables.key(), plain_pickle(program))
+
+    def _define_log_code(self) -> None:
+        with recording() as references:
+            code = logs.dump_code(lambda one: self._variables.dump_by_value(one, None, False), self._first_log_number)
+        self._variables.wanted.update(references.reads)
+        self._log_code = [self._variables.define(Kind.LOG_CODE, UNNAMED, plain_pickle(code))] if code else []
+        self._log_code_of, self._log_code_reads = self._environment, bool(references.reads)
+
+    def _define_initializer(self) -> None:
+        """Pickle the initializer as it is at the first submit. Raises: Unpicklable."""
+        if self._fork_address:
+            self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, b"")]
+            return
+        try:
+            with recording() as references:
+                data = self._variables.dump_by_value((self._initializer, self._initargs), None, False)
+        except Exception as error:
+            raise Unpicklable(
+                f"the initializer or its arguments cannot be pickled: {error}. "
+                f"To let the workers inherit them, pass {FORK} to Executor"
+            ) from error
+        self._variables.wanted.update(references.reads)
+        for name, value in globals_of(MAIN).copy().items():  # a runner binds these before the initializer changes them
+            if name[:2] != "__" and self._variables.exports.name_of(value) is not None:
+                self._variables.wanted[GlobalName(MAIN, name)] = None
+        self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, data)]
+        self._initializer_definitions += [handle.definition for handle in references.handles]
+
+
+_programs: weakref.WeakSet[Program] = weakref.WeakSet()
+_creating_lock = threading.Lock()
+_lock = threading.RLock()
+
+
+def _after_fork() -> None:
+    """Make a forked child a separate program: its globals and its parent's must not meet in one runner."""
+    global _creating_lock, _lock
+    _creating_lock, _lock = threading.Lock(), threading.RLock()
+    for program in _programs:
+        program._reset()
+
+
+liveness.after_fork(_after_fork)
+
+
+def _dump_local_result(value: Any, keep: Keep | None, lenient: bool) -> bytes:
+    return Pickler(LOCAL_RESULT, keep=keep, lenient=lenient).dumps(value)
+
+
+def _weak_reference(value: Any, table: dict[int, Target]) -> Callable[[], Any]:
+    """Return a weak reference that removes the value's entry from `table`, or a strong one if the type has none."""
+    key = id(value)
+    try:
+        return weakref.ref(value, lambda _: table.pop(key, None))
+    except TypeError:
+        return lambda: value
+
+
+def _trim(recent: OrderedDict[K, V], newest: Definition, definition_of: Callable[[V], Definition]) -> list[K]:
+    """Evict the least recently used functions until the cache is within its bounds. Return their keys."""
+    evicted: list[K] = []
+    if len(newest.blob) <= LIGHT_BYTES_MAX:
+        return [recent.popitem(last=False)[0] for _ in range(len(recent) - TARGETS_MAX)]
+    total = sum(len(definition_of(entry).blob) for entry in list(recent.values()))
+    while len(recent) > 1 and (len(recent) > TARGETS_MAX or total > TARGETS_BYTES_MAX):
+        key, entry = recent.popitem(last=False)
+        total -= len(definition_of(entry).blob)
+        evicted.append(key)
+    return evicted
+
+
+def _size(snapshot: Snapshot) -> int:
+    return len(snapshot.value) if hasattr(snapshot.value, "__len__") else 0
+
+
+def _is_reusable(function: Any) -> bool:
+    """Return whether a runner may keep the callable between calls. Others carry data, as arguments do."""
+    if type(function) is types.BuiltinFunctionType:
+        return isinstance(function.__self__, (types.ModuleType, type, types.NoneType))
+    return is_frozen(function)
+
+
+def _display_name(function: Any) -> str:
+    """Return `module:name`, as `zcluster submit` takes it. A callable object is named after its type."""
+    if type(function) is types.FunctionType and NAME_ATTRIBUTE in vars(function):
+        return str(vars(function)[NAME_ATTRIBUTE])[:NAME_MAX]
+    named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
+    return f"{getattr(named, '__module__', None) or 'builtins'}:{named.__qualname__}"[:NAME_MAX]

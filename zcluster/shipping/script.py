@@ -1,0 +1,257 @@
+"""Read the program's source without running it, and tell its own files from installed ones.
+
+`Script` holds the names that the source mentions and finds the statements that have run. Notebooks and interactive
+sessions have no source; there, the functions in `__main__` take its place.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import os
+import sys
+import sysconfig
+import threading
+import time
+import types
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from zcluster import platform
+from zcluster.transport.liveness import UNDER_UWSGI
+
+DottedName = tuple[str, ...]
+"""A name and the attributes that follow it: `a.b.c`."""
+GENERATORS: Final = frozenset(("Random", "RandomState", "default_rng", "Generator"))
+_SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
+
+
+def path_of(node: ast.AST) -> DottedName:
+    """Return the dotted name that an expression consists of, or an empty tuple for any other expression."""
+    if isinstance(node, ast.Name):
+        return (node.id,)
+    if isinstance(node, ast.Attribute) and (owner := path_of(node.value)):
+        return (*owner, node.attr)
+    return ()
+
+
+def is_guard(node: ast.AST) -> bool:
+    """Return whether the statement is `if __name__ == "__main__":`, in any spelling."""
+    return isinstance(node, ast.If) and any(path_of(part) == ("__name__",) for part in ast.walk(node.test))
+
+
+def unguarded(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yield the nodes that a spawned child would run, without the bodies of functions and classes."""
+    for node in nodes:
+        if isinstance(node, ast.If) and is_guard(node):
+            yield from unguarded(node.orelse)
+        else:
+            yield node
+            yield from unguarded(getattr(node, "decorator_list", ()))
+            if not isinstance(node, _SCOPES):
+                yield from unguarded(ast.iter_child_nodes(node))
+
+
+def assigned_paths(nodes: Iterable[ast.AST]) -> Iterator[DottedName]:
+    """Yield the attributes that these nodes assign or delete."""
+    for node in nodes:
+        path: DottedName = ()
+        if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
+            path = path_of(node)
+        elif isinstance(node, ast.Call) and path_of(node.func) == ("setattr",) and len(node.args) == 3:
+            owner, name = path_of(node.args[0]), node.args[1]
+            if owner and isinstance(name, ast.Constant) and isinstance(name.value, str):
+                path = (*owner, name.value)
+        if path:
+            yield path
+
+
+class Script:
+    """The source of `__main__`.
+
+    Attributes:
+        body: its statements; empty if there is no source.
+        mentioned: the attribute names and imported names in it.
+        names: the names that its functions use.
+        imported: the modules from which it imports names.
+        imports: its import statements.
+        assigned: the attributes that it assigns anywhere.
+        changed: the globals whose objects it may change in place.
+        guarded: it has an `if __name__ == "__main__":` at the top level.
+        unseeded: the globals to which it assigns a random generator without a seed.
+        edited: the file has changed since the program started, so the source is lost.
+    """
+
+    def __init__(self, file: str, tree: ast.Module | None, edited: bool = False) -> None:
+        self.file = file
+        self.edited = edited
+        self.body = [] if tree is None else tree.body
+        nodes = [] if tree is None else list(ast.walk(tree))
+        self.mentioned = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+        self.mentioned |= {node.name for node in nodes if isinstance(node, ast.alias)}
+        if "*" in self.mentioned:
+            self.mentioned |= {node.id for node in nodes if isinstance(node, ast.Name)}
+        functions = [node for node in nodes if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef)]
+        self.names = {node.id for one in functions for node in ast.walk(one) if isinstance(node, ast.Name)}
+        self.imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
+        self.assigned = set(assigned_paths(nodes))
+        self.imports: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+        self.changed = set(_changed_names(nodes))
+        self._classes = {node.name: node.keywords for node in nodes if isinstance(node, ast.ClassDef)}
+        self.guarded = any(map(is_guard, self.body))
+        self.unseeded = _unseeded(nodes)
+
+    def keywords_of(self, cls: type) -> dict[str, Any]:
+        """Return the keywords in the head of a class statement, as far as they are literals."""
+        keywords = {}
+        for node in self._classes.get(cls.__name__, ()) if cls.__module__ == "__main__" else ():
+            with suppress(ValueError, TypeError):
+                keywords[str(node.arg)] = ast.literal_eval(node.value)
+        return keywords
+
+    def current_line(self) -> int:
+        """Return the line of the top-level statement that is running, or a line beyond the last if none is."""
+        frame = _top_frame()
+        return sys.maxsize if frame is None or frame.f_code.co_filename != self.file else frame.f_lineno
+
+
+def _changed_names(nodes: list[ast.AST]) -> Iterator[str]:
+    for node in nodes:
+        stores = isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load)
+        acts = (
+            isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and path_of(node.value.func) != ("print",)
+        )
+        if stores or acts or isinstance(node, ast.AugAssign):
+            yield from (part.id for part in ast.walk(node) if isinstance(part, ast.Name))
+
+
+def assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
+    """Yield each name that these nodes assign, with the expression for its value."""
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                pairs = [(target, node.value)]
+                if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
+                    pairs = list(zip(target.elts, node.value.elts, strict=False))
+                yield from ((name.id, value) for name, value in pairs if isinstance(name, ast.Name))
+
+
+def _unseeded(nodes: list[ast.AST]) -> set[str]:
+    unseeded: set[str] = set()
+    seeded: set[str] = set()
+    for name, value in assignments(nodes):
+        (unseeded if _makes_unseeded(value) else seeded).add(name)
+    for node in nodes:
+        if isinstance(node, ast.Call) and (path := path_of(node.func))[1:] in (("seed",), ("setstate",)):
+            seeded.add(path[0])
+    return unseeded - seeded
+
+
+def _makes_unseeded(node: ast.expr) -> bool:
+    """Return whether the expression makes a random generator from no arguments, `None` or unseeded generators."""
+    if not isinstance(node, ast.Call) or GENERATORS.isdisjoint(path_of(node.func)[-1:]):
+        return False
+    return all(
+        (isinstance(one, ast.Constant) and one.value is None)
+        or (isinstance(one, ast.Call) and not one.args and not one.keywords and "random" in path_of(one.func))
+        for one in (*node.args, *(keyword.value for keyword in node.keywords))
+    )
+
+
+def _top_frame() -> types.FrameType | None:
+    if UNDER_UWSGI:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
+        return None
+    main = vars(sys.modules["__main__"])
+    frame, top = sys._current_frames().get(threading.main_thread().ident or 0), None
+    while frame is not None:
+        if frame.f_globals is main and frame.f_code.co_name == "<module>":
+            top = frame
+        frame = frame.f_back
+    return top
+
+
+@functools.cache
+def _started() -> float:
+    """Return a time shortly before the start of this process."""
+    stat = platform.read_stat(os.getpid())
+    return 0.0 if stat is None else time.time() - stat.age_seconds - 0.05
+
+
+def may_be_edited(file: str) -> bool:
+    """Return whether the file was written since this process started. Raises: OSError."""
+    return os.stat(file).st_ctime >= _started()
+
+
+def current() -> Script:
+    """Return the source of the running program, which is read once."""
+    return _read(vars(sys.modules["__main__"]).get("__file__"))
+
+
+@functools.cache
+def _read(file: Any) -> Script:
+    frame = _top_frame()
+    if frame is not None and frame.f_code.co_filename == "<string>" and "-c" in sys.orig_argv[:-1]:
+        with suppress(SyntaxError):
+            return Script("<string>", ast.parse(sys.orig_argv[sys.orig_argv.index("-c") + 1]))
+    if not isinstance(file, str) or is_installed(file):
+        return Script("", None)
+    running = frame.f_code if frame is not None and frame.f_code.co_filename.endswith(os.path.basename(file)) else None
+    file = file if running is None else running.co_filename
+    try:
+        with open(file, "rb") as opened:
+            tree = parse(opened.read(), file)
+        if running is not None and may_be_edited(file) and compile_quietly(tree, file) != running:
+            return Script(file, None, edited=True)
+    except (OSError, SyntaxError, ValueError) as error:
+        return Script(file, None, edited=isinstance(error, SyntaxError))
+    return Script(file, tree)
+
+
+def parse(source: bytes, file: str) -> ast.Module:
+    """Parse source without warnings. Raises: SyntaxError, ValueError."""
+    tree: ast.Module = compile_quietly(source, file, ast.PyCF_ONLY_AST)
+    return tree
+
+
+def compile_quietly(source: bytes | ast.Module, file: str, flags: int = 0) -> Any:
+    """Compile without the warnings that the first compilation has shown."""
+    import warnings
+
+    with warnings.catch_warnings(action="ignore"):
+        return compile(source, file, "exec", flags, dont_inherit=True)
+
+
+_PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")
+_paths = sysconfig.get_paths()
+_INTERPRETER_DIRECTORIES: Final = tuple(
+    {
+        resolve(_paths[name]) + os.sep
+        for name in ("stdlib", "platstdlib", "purelib", "platlib")
+        for resolve in (str, os.path.realpath)
+    }
+)
+_ZCLUSTER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+@functools.lru_cache(maxsize=20_000)
+def is_installed(path: str) -> bool:
+    """Return whether the file belongs to the interpreter, to zcluster or to an installed package."""
+    if path.startswith((*_INTERPRETER_DIRECTORIES, _ZCLUSTER)) or any(
+        f"{os.sep}{name}{os.sep}" in path for name in _PACKAGE_DIRECTORIES
+    ):
+        return True
+    entries = [entry for entry in sys.path if isinstance(entry, str) and path.startswith(entry + os.sep)]
+    return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)
+
+
+@functools.cache
+def _installed_into(directory: str) -> set[str]:
+    """Return the files and packages that an installer has put into a directory, as `pip install --target` does."""
+    names: set[str] = set()
+    with suppress(OSError):
+        for name in os.listdir(directory):
+            if name.endswith(".dist-info"):
+                with suppress(OSError), open(os.path.join(directory, name, "RECORD"), errors="replace") as file:
+                    names.update(line.partition(",")[0].partition("/")[0] for line in file)
+    return names

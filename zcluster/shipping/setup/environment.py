@@ -1,0 +1,158 @@
+"""Give tasks the program's environment: path, working directory, variables, arguments, logging and warning filters.
+
+    client    Environment().describe()  --definition-->  enter(new, old)    runner
+              unchanged(), at each submit
+
+The environment may hold secrets, so nothing here has a repr that shows it.
+"""
+
+from __future__ import annotations
+
+import _warnings
+import os
+import pickle
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zcluster.shipping.setup import logs
+
+_CLUSTER_VARIABLES: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
+"""In a runner these name the runner's own cluster, whatever values the program has."""
+_variables: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
+"""The variables as `os` stores them. They are compared at each submit, which `os.environ` would slow down."""
+
+_getcwd: Final = os.getcwd
+
+
+class EnvironmentDescription(NamedTuple):
+    """An `Environment` as it is sent."""
+
+    path: list[str]
+    cwd: str
+    variables: dict[bytes, bytes]
+    arguments: list[str]
+    logging: logs.LoggingSetup
+    warning_filters: list[bytes]  # each is pickled separately, because its category may not be importable
+
+    def __repr__(self) -> str:
+        return "<EnvironmentDescription>"
+
+
+class Environment:
+    """A snapshot of the program's environment."""
+
+    __slots__ = ("_filters", "_logging", "arguments", "cwd", "path", "variables")
+
+    def __init__(self) -> None:
+        self.path = list(sys.path)
+        self.cwd = working_directory()
+        self.variables = dict(_variables)
+        self.arguments = list(getattr(sys, "argv", ()))
+        self._logging = logs.LoggingSnapshot()
+        self._filters = list(_filters())
+
+    def all_unchanged(self) -> bool:
+        """Return whether the whole environment still equals this snapshot."""
+        return self._logging.all_unchanged() and self.unchanged()
+
+    def unchanged(self) -> bool:
+        """Do the fast check of each submit, which skips some details of logging: there may be hundreds of loggers."""
+        try:
+            return (
+                self.variables == _variables
+                and self.path == sys.path
+                and self.cwd == _getcwd()
+                and self.arguments == sys.argv
+                and self._logging.unchanged()
+                and self._filters == _filters()
+            )
+        except FileNotFoundError:
+            return self.cwd == ""
+
+    def _absolute(self, entry: str) -> str:
+        """Make an entry of `sys.path` absolute, unless it is no file: editable installs use such markers."""
+        if not entry or not isinstance(entry, str):
+            return entry
+        joined = os.path.join(self.cwd, entry)
+        return joined if os.path.exists(os.path.join(self.cwd, entry.partition(os.sep)[0])) else entry
+
+    def describe(self, overrides: dict[bytes, bytes]) -> EnvironmentDescription:
+        """Return the snapshot for `enter`, with the environment variables in `overrides` replaced."""
+        return EnvironmentDescription(
+            path=[self._absolute(entry) for entry in self.path],
+            cwd=self.cwd,
+            variables=self.variables | overrides,
+            arguments=self.arguments,
+            logging=logs.serve(self._logging.description),
+            warning_filters=[data for one in self._filters if (data := _dump_filter(one))],
+        )
+
+
+def working_directory() -> str:
+    """Return the working directory, or an empty string if it has been removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
+
+
+def _filters() -> list[Any]:
+    """Return the warning filters, even if `warnings` has not been imported."""
+    filters: list[Any] = getattr(sys.modules.get("warnings", _warnings), "filters", [])
+    return filters
+
+
+def _dump_filter(one: object) -> bytes:
+    """Pickle a filter. Empty if the script defines its category, which a runner lacks when it sets its filters."""
+    try:
+        data = pickle.dumps(one, 5)
+    except Exception:
+        return b""
+    return b"" if b"__main__" in data else data
+
+
+def enter(new: EnvironmentDescription, old: EnvironmentDescription | None) -> None:
+    """Give this process the environment `new`. Parts that equal those of `old`, the one entered before, are skipped."""
+    if old is None or new.path != old.path:
+        added_here = [] if old is None else [entry for entry in sys.path if entry not in old.path + new.path]
+        sys.path[:] = new.path + added_here
+    if old is None or new.cwd != old.cwd:
+        with suppress(OSError):  # the directory is gone, which a task notices when it uses a relative path
+            os.chdir(new.cwd)
+    if old is None or new.arguments != old.arguments:
+        sys.argv[:] = new.arguments
+    _enter_variables(new.variables, dict(os.environb) if old is None else old.variables)
+    if old is None or new.logging != old.logging:
+        logs.enter(new.logging)
+    if old is None or new.warning_filters != old.warning_filters:
+        _enter_warnings(new.warning_filters)
+
+
+def enter_for_imports(new: EnvironmentDescription) -> None:
+    """Enter only the path and the variables. Libraries read their thread limits from these when they are imported."""
+    sys.path[:] = new.path
+    _enter_variables(new.variables, dict(os.environb))
+
+
+def _enter_variables(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
+    for name in old.keys() - new.keys():
+        if name not in _CLUSTER_VARIABLES:
+            os.environb.pop(name, None)
+    for name, value in new.items():
+        if name not in _CLUSTER_VARIABLES and old.get(name) != value:
+            os.environb[name] = value
+    if old.get(b"TZ") != new.get(b"TZ"):
+        time.tzset()
+
+
+def _enter_warnings(filters: list[bytes]) -> None:
+    import warnings
+
+    entered = [one for one in _filters() if one[2].__module__ == "__main__"]  # `replay` has set these
+    for data in filters:
+        with suppress(Exception):  # its category is in a module that cannot be imported here
+            entered.append(pickle.loads(data))
+    warnings.resetwarnings()
+    warnings.filters[:] = entered  # type: ignore[index]

@@ -1,0 +1,337 @@
+"""Choose the library calls at the top of the script that runners repeat (`replay`).
+
+    import pillow_avif                          an import, for its side effects
+    matplotlib.use("Agg")                       a library call whose name says that it configures
+    sqlite3.register_adapter(Point, adapt)
+    shutil.rmtree("output")                     not repeated, like every other statement
+
+A library may keep such state anywhere, even in C, so it cannot always be copied. Each library call that `top_level`
+finds has one of five fates:
+
+    repeated    its name says that it configures, it certainly ran, `scope` knows the values that its arguments had,
+                and every call that may undo it is repeated too
+    copied      it is known to change one of the `settings`, which is then read from the program
+    traced      its bytecode shows which data of the library it changes (`effects`); `module_state` sends that data
+    ignored     it acts at once, concerns only the program's process or data, or `settings` or `environment` covers it
+    reported    none of these: the user gets a warning, and runners get the data that the call is seen to change
+
+A runner gets the library's function and copies of the arguments, never a statement of the script. Close a gap with a
+warning, not with another name in the patterns below.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import contextvars
+import functools
+import re
+import sys
+import types
+from collections.abc import Callable
+from operator import attrgetter, itemgetter, methodcaller
+from typing import Any, Final, NamedTuple
+
+from zcluster.shipping import script
+from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.modules import is_library
+from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen
+from zcluster.shipping.setup.effects import Effects
+from zcluster.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
+from zcluster.shipping.setup.own_modules import OwnModule
+from zcluster.shipping.setup.registries import TASK_SIGNALS
+from zcluster.shipping.setup.replay import Step
+from zcluster.shipping.setup.scope import ModuleAttribute
+from zcluster.shipping.setup.settings import CHANGED_BY, COVERED
+from zcluster.shipping.setup.top_level import TopLevel, Use
+
+_CONFIGURES: Final = re.compile(
+    r"(set|add)(_\w+|[A-Z]\w*)|(un)?register\w*|config(ure\w*)?|(un)?install\w*|(en|dis)able\w*|(de)?activate\w*"
+    r"|(?!patch$)\w*patch\w*|use(_\w+)?|pandas|(manual_)?seed\w*"
+)
+"""Names of functions and methods that configure their library."""
+_CONFIGURES_MODULE: Final = re.compile(r"set(?!p$)\w*|apply|rc|signal|stack_size|pickle")
+"""Further such names, which count only for a function of a module."""
+_CHANGES_CONTAINER: Final = frozenset(("update", "append", "insert", "extend", "add", "setdefault", "remove", "set"))
+_NEVER: Final = re.compile(
+    r"(zcluster|logging(?!\.(addLevelName|setLoggerClass))|warnings|atexit|multiprocessing(?!\.reduction)|concurrent|os|posix|gc|random"
+    r"|faulthandler|tracemalloc|gevent|eventlet|setuptools|setproctitle|coverage|threadpoolctl|joblib|locale|decimal"
+    r"|asyncio\.set_event_loop$|django\.(setup|conf\.settings\.configure)|numpy\.random"
+    r"|sys\.(set\w+|path|argv|std\w+|__std\w+|\w+hook))(\.|$)"
+)
+"""Calls that concern only the program's process, or that `environment` or `settings` pass on."""
+_WELL_KNOWN: Final = re.compile(
+    r"(numpy|pandas|scipy|sklearn|matplotlib|seaborn|dotenv|rich|tqdm|click|typer|colorama|requests|httpx|loguru)\..*"
+)
+_ACTS: Final = re.compile(
+    r".*\.(\w*(save|write|dump|print|show|plot|download|upload|send|log|check|assert)\w*"
+    r"|debug|info|warn(ing)?|error|echo|run|main|sleep|close|get|put|post|patch|delete|remove|mkdir|makedirs)"
+)
+"""These two match calls that need no warning, because `settings` covers their library or they act at once."""
+_TASK_SIGNALS: Final = re.compile("|".join(TASK_SIGNALS))
+_NOT_COPIED: Final = re.compile(
+    r"(zcluster|logging\.root|multiprocessing|concurrent|os\.environ|sys\.(path|argv|modules|std\w+|\w+hook))(\.|$)"
+)
+
+
+class Call(NamedTuple):
+    """A use of a library. `operations` lead from its module to its effect, and are empty unless it can be repeated."""
+
+    step: Step
+    use: Use
+    configures: bool
+    operations: list[Callable[[Any], Any]]
+    effects: Effects
+
+
+class Plan:
+    """The set-up in those statements of the script that have run.
+
+    Args:
+        own: the program's own modules.
+        seeds: seeding a random generator counts as set-up.
+
+    Attributes:
+        steps: the imports and the calls to repeat, in order.
+        calls: all calls of libraries, by their steps.
+        assigned: the attributes of modules that the script assigns, or that a traced call changes.
+        setup: the modules that the top of the script changes.
+        seeds_numpy: the script seeds `numpy.random`.
+        copied: the settings that replace the calls which cannot be repeated.
+        reported: the calls that need a warning, each with the reason.
+    """
+
+    def __init__(self, own: dict[str, OwnModule], seeds: bool) -> None:
+        self.steps: list[Step] = []
+        self.calls: dict[Step, Call] = {}
+        self.assigned: dict[str, set[SlotPath]] = {}
+        self.seeds_numpy = False
+        self.copied: set[str] = set()
+        self.reported: dict[Step, str] = {}
+        self._own, self._script = own, script.current()
+        self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
+        self._effects_of = functools.cache(Effects)
+        line = self._script.current_line()
+        started = [statement for statement in self._script.body if statement.lineno <= line]
+        top = self._top = TopLevel(started, own)
+        self.setup = top.entered
+        for statement in started:
+            if statement.lineno < line and not script.is_guard(statement):
+                top.uses.append(statement)
+                if (statement.end_lineno or 0) < line:
+                    top.read([statement], top.scope, top=True)
+        self.setup.update(target.module for target in top.assigned if target and is_copied(target.dotted))
+        for target in [*top.assigned, *map(top.scope.resolve, self._script.assigned)]:
+            self._note_assignment(target)
+        for use in top.uses:
+            if isinstance(use, Use):
+                self._add_use(use)
+            else:
+                self._add_imports(use)
+        self._left_out = [call for call in self.calls.values() if not call.operations]
+        for call in self.calls.values():
+            self._decide(call)
+
+    def _add_imports(self, statement: ast.stmt) -> None:
+        for node in script.unguarded([statement]):
+            names: list[str] = []
+            if isinstance(node, ast.Import):
+                names = [alias.name for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                package = str(vars(sys.modules["__main__"]).get("__package__")).rsplit(".", max(node.level - 1, 0))[0]
+                module = ".".join(filter(None, [package if node.level else "", node.module]))
+                names = [module, *(f"{module}.{alias.name}" for alias in node.names)]
+            elif isinstance(node, ast.Call):
+                names = self._dynamic_imports(node)
+            wanted = is_library if not isinstance(node, ast.Import) else _is_library_or_submodule
+            self.steps += [Step(statement.lineno, name) for name in names if wanted(name)]
+
+    def _dynamic_imports(self, call: ast.Call) -> list[str]:
+        """Return all own modules if the call imports by a computed name, as a loop over plug-ins does."""
+        path = script.path_of(call.func)
+        function = value_at(sys.modules["__main__"], path) if path else None
+        names = set(path[-1:])
+        if type(function) is types.FunctionType and self._top.definition(function) is not None:
+            names |= analyze(function.__code__).names
+        return [] if names.isdisjoint(("import_module", "__import__", "exec_module")) else list(self._own)
+
+    def _add_use(self, use: Use) -> None:
+        configures = self._configures(use)
+        may_add = use.target.path[-1] in _CHANGES_CONTAINER  # as in `number = logger.add(sink)`
+        if configures or (configures is not None and (not use.kept or may_add)):
+            text = ast.unparse(use.links[-1] if isinstance(use.links[-1], ast.Call) else use.statement)
+            # The entries of a registry may arrive first, and then `unregister_dialect` finds nothing to remove.
+            tolerant = use.tolerant or use.target.dotted == "csv.unregister_dialect"
+            step = Step(use.statement.lineno, text, len(self.calls), tolerant=tolerant)
+            operations = _operations(use) if configures and not use.kept else []
+            is_call = isinstance(use.links[0], ast.Call)
+            effects = self._effects_of(use.target, is_call, is_call and len(use.links) > 1)
+            self.calls[step] = Call(step, use, configures, operations, effects)
+            self.steps.append(step)
+
+    def _configures(self, use: Use) -> bool | None:
+        """Return whether the name of a call says that it configures its library; None if the call is to be ignored."""
+        target, first, last = use.target, use.links[0], use.links[-1]
+        name, owner = str(target.path[-1]), target.owner.value
+        if "seed" in name and not use.kept:
+            self.seeds_numpy |= self._seeds and target.module.startswith("numpy.random")
+            return (self._seeds and not _NEVER.match(target.dotted) and bool(_CONFIGURES.fullmatch(name))) or None
+        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):  # `environment` sends the others
+            names = [node.id for node in ast.walk(first) if isinstance(node, ast.Name)]
+            return any(is_defined_by_script(use.scope.namespace.get(one)) for one in names) or None
+        if _NEVER.match(target.dotted) or (name == "signal" and not _TASK_SIGNALS.search(ast.unparse(first))):
+            return None
+        if target.module in self._own and not use.kept:
+            self.setup.add(target.module)
+        if isinstance(first, ast.Subscript):
+            is_sent = target.module in self._own and (
+                type(target.value) in CONTAINERS or not isinstance(target.value, dict)
+            )
+            return (not is_sent and not isinstance(last, ast.Call) and _is_settings(target, target.value)) or None
+        if target.module in self._own and (
+            type(owner) in CONTAINERS or self._top.definition(getattr(target.value, "__func__", 0))
+        ):
+            return None  # `module_state` sends the effect
+        if hasattr(use.statement, "decorator_list") and not hasattr(last, "lineno"):
+            return name.startswith("register")
+        if last is not first:  # `gettext.translation(...).install()`, `mock.patch(...).start()`
+            method = getattr(getattr(last, "func", None), "attr", "")
+            return method == "install" or (method == "start" and "patch" in target.path) or None
+        # A method of any other object may be a request to a server, as in `client.set_name(...)`.
+        is_settings = _is_settings(target.owner, owner)
+        is_registry = is_settings or isinstance(owner, types.ModuleType | types.FunctionType | type)
+        return bool(
+            (is_registry and _CONFIGURES.fullmatch(name))
+            or (len(target.path) == 1 and _CONFIGURES_MODULE.fullmatch(name))
+            or (is_settings and name in _CHANGES_CONTAINER)
+        )
+
+    def _decide(self, call: Call) -> None:
+        """Keep the step of a call that is to be repeated. Trace, ignore or report any other."""
+        use, effects = call.use, call.effects
+        is_covered = COVERED.match(use.target.dotted)
+        rival = self._rival_of(call) if call.operations else None
+        if call.operations and rival is None and not is_covered:
+            return
+        self.steps.remove(call.step)
+        if use.target.dotted in CHANGED_BY:
+            self.copied.add(CHANGED_BY[use.target.dotted])
+            return
+        if is_covered or _changes_only_its_argument(call):
+            return
+        if not call.configures or use.kept:
+            places = [] if use.kept else effects.plain_places()
+            if not places and self._may_matter(call):
+                self.reported[call.step] = ""
+        elif effects.places and effects.is_visible():
+            places = list(effects.places.values())
+            self.setup.update(place.module for place in places)  # so a runner warns of what cannot be pickled
+        else:
+            functions = [place for place in effects.places.values() if callable(place.value)]
+            places = [*effects.plain_places(), *functions]  # often they are the whole effect, but that is not certain
+            reason = "its arguments are computed or mutable" if use.certain else "it may not have run"
+            self.reported[call.step] = f"`{rival.step.text}` may undo it" if rival else reason
+        for place in places:
+            self._note_assignment(place)
+
+    def _rival_of(self, call: Call) -> Call | None:
+        """Return a call that is not repeated although it may undo this one, or be undone by it."""
+        first = next(one for one in self.calls.values() if one.operations and one.effects.overlaps(call.effects))
+        for other in self._left_out:
+            if not other.effects.overlaps(call.effects) or _changes_only_its_argument(other):
+                continue
+            is_later, dotted = other.step.turn > first.step.turn, other.use.target.dotted
+            if other.configures and (is_later or not other.use.kept):
+                return other
+            is_noticed = is_library(other.use.target.module) and not _ACTS.fullmatch(dotted)
+            may_undo = (
+                other.effects.writes and not _WELL_KNOWN.match(dotted) and (is_noticed or not other.effects.opaque)
+            )
+            if is_later and may_undo and not other.use.kept:
+                return other
+        return None
+
+    def _may_matter(self, call: Call) -> bool:
+        """Return whether a call may have changed a library that the script's functions or its own modules use."""
+        use, effects, target = call.use, call.effects, call.use.target
+        if target.module in self._own or not is_library(target.module):
+            return False
+        is_noticed = not (use.kept or _WELL_KNOWN.match(target.dotted) or _ACTS.fullmatch(target.dotted))
+        if hasattr(use.statement, "decorator_list"):  # one that leaves its function as it is has only a side effect
+            decorated = use.scope.namespace.get(vars(use.statement)["name"])
+            is_noticed &= self._top.definition(decorated) is use.statement and not vars(decorated)
+        is_lost = effects.changes_its_object and not effects.plain_places()
+        if not is_lost and not (is_noticed and self._script.guarded):
+            return False
+        main = vars(sys.modules["__main__"])
+        used = [main[name] for name in self._script.names & main.keys()]
+        used += [value for own in self._own.values() for value in vars(own.module).copy().values()]
+        package = target.module.partition(".")[0]
+        return script.path_of(use.links[0].func)[0] in self._script.names or package in map(_package_of, used)
+
+    def _note_assignment(self, target: ModuleAttribute | None) -> None:
+        if target is not None and target.path and is_copied(target.dotted):
+            self.assigned.setdefault(target.module, set()).add(target.path)
+
+
+def _operations(use: Use) -> list[Callable[[Any], Any]]:
+    """Return what repeats a use exactly, or nothing."""
+    operations: list[Callable[[Any], Any]] = [attrgetter(".".join(map(str, use.target.path)))]
+    values: list[Any] = []
+    try:
+        for link in use.links:
+            if isinstance(link, ast.Call):
+                args, kwargs = use.scope.arguments(link)
+                values += [*args, *kwargs.values(), use.certain or ABSENT]
+                operations.append(methodcaller("__call__", *args, **kwargs))
+                continue
+            is_item = isinstance(link, ast.Subscript)
+            values.append(key := use.scope.value(link.slice) if is_item else link.attr)
+            operations.append(itemgetter(key) if is_item else attrgetter(key))
+        if not isinstance(link, ast.Call):
+            operations[-1] = _assignment(use, operations, "item" if is_item else "attr", key)
+    except Exception:
+        return []
+    return [] if any(value is ABSENT for value in values) else operations
+
+
+def _assignment(use: Use, way: list[Callable[[Any], Any]], kind: str, key: Any) -> Callable[[Any], Any]:
+    """Return what assigns the item at the end of `way`. If its value is not known, it gets the one that it has now."""
+    if use.certain and isinstance(use.statement, ast.Delete):
+        return methodcaller(f"__del{kind}__", key)
+    value = use.scope.value(use.statement.value) if use.certain and isinstance(use.statement, ast.Assign) else ABSENT
+    if value is ABSENT:
+        value = functools.reduce(lambda owner, step: step(owner), way, sys.modules[use.target.module])
+    return methodcaller(f"__set{kind}__", key, value)
+
+
+def _changes_only_its_argument(call: Call) -> bool:
+    """Return whether a call like `networkx.freeze(graph)` gets data of the program, and has nowhere to keep it."""
+    path = script.path_of(next(iter(getattr(call.use.links[0], "args", ())), ast.Pass()))
+    names = vars(builtins) | call.use.scope.namespace
+    is_data = bool(path) and not is_frozen(names.get(path[0], []))  # or a local variable
+    return is_data and not (call.effects.state or call.effects.opaque or call.effects.delegates)
+
+
+def is_copied(*path: str) -> bool:
+    """Return whether an assignment to this attribute of a module applies to the runners, too."""
+    return not _NOT_COPIED.match(".".join(path))
+
+
+def _package_of(value: Any) -> str:
+    if type(value) is types.ModuleType:
+        return value.__name__.partition(".")[0]
+    named = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
+    return str(named.__module__).partition(".")[0]
+
+
+def _is_settings(target: ModuleAttribute, owner: Any) -> bool:
+    """Return whether an object holds its data in this process, judging by its type or its name."""
+    named = re.search(r"config|option|setting|registry|rcParams", ".".join(map(str, target.path)), re.IGNORECASE)
+    return isinstance(owner, dict | list | set | contextvars.ContextVar) or named is not None
+
+
+def _is_library_or_submodule(name: str) -> bool:
+    """Also accept `import xml.dom.minidom`: it adds an attribute to its package, which tasks may reach."""
+    package, dot, _ = name.partition(".")
+    return is_library(name) or (bool(dot) and package in sys.stdlib_module_names and name in sys.modules)

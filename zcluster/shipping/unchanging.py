@@ -1,0 +1,73 @@
+"""A program that sends nothing: its runners are forks of it, and keep the state that it had at the fork.
+
+`Program` follows the globals and the set-up of a running script. A server that has finished its imports needs none of
+that, and its background threads must not change what its runners see. Functions and arguments must be importable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from zcluster.shipping import description, payload
+from zcluster.shipping.definitions import UNNAMED, Kind, PreparedCall, pack
+from zcluster.shipping.pickling.futures import Futures
+from zcluster.shipping.pickling.plain import plain_pickle
+from zcluster.shipping.program import Program
+from zcluster.shipping.setup.environment import Environment
+from zcluster.tasks.protocol import DEFAULT, FORKED, Buffers, Definition, Options
+from zcluster.tasks.shared_files import ClientFiles
+
+
+class UnchangingProgram(Program):
+    """Pass it to a `ForkServer` before any other use. `tasks_max`: a runner exits after this many tasks.
+
+    Attributes:
+        preparation: is pickled at the first use, and called first in each runner. It brings the runners what they have
+            not inherited, either because it came after the fork or because they are new interpreters.
+    """
+
+    is_self_contained = True
+
+    def __init__(self, tasks_max: int | None = None) -> None:
+        super().__init__(tasks_max=tasks_max)
+        self.preparation: Callable[[], None] | None = None
+        self._prepared: dict[tuple[Callable[..., Any], Options], PreparedCall] = {}
+
+    def before_fork(self, address: str) -> None:
+        self._fork_address = description.unchanging_address = address
+
+    def _describe_program(self) -> Definition:
+        self._environment = Environment()  # as it is at the first use
+        definition = super()._describe_program()
+        blob = definition.blob
+        if self.preparation is not None:
+            blob = description.with_preparation(blob, partial(_prepare_runner, self._fork_address, self.preparation))
+        return msgspec.structs.replace(definition, blob=blob, name=FORKED + self._fork_address[1:])
+
+    def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
+        prepared = self._prepared.get((function, options))
+        if prepared is None:
+            blob = pack(Kind.FUNCTION, UNNAMED, plain_pickle(function))
+            target = Definition(self._variables.key(), blob, options.name)
+            prepared = self._prepared[function, options] = PreparedCall(target, self._make_context([], options))
+        return prepared
+
+    def add_arguments(
+        self,
+        prepared: PreparedCall,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        files: ClientFiles | None = None,
+        futures: Futures | None = None,
+    ) -> tuple[PreparedCall, bytes, Buffers]:
+        data, views = payload.dump_parts((args, kwargs) if kwargs else args)
+        return (prepared, data, None) if views is None else (prepared, b"", [data, *map(bytes, views)])
+
+
+def _prepare_runner(fork_address: str, preparation: Callable[[], None]) -> None:
+    description.unchanging_address = fork_address
+    preparation()
