@@ -209,11 +209,12 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> 
     ]
     say_table([["", *(heading for heading, _, _ in columns)], *rows])
     for target in experiment.targets:
-        if found := scorecard.score(target, outcome.measured):
+        reached = scorecard.score(target, outcome.measured)
+        if reached is not None:
             reference = f" x {target.reference[1]}" if target.reference else ""
-            judged = verdict(found.reached, target.bound, target.at_most)
+            judged = verdict(reached, target.bound, target.at_most)
             mark = "*" if target.main else "-"
-            say(f"  {mark} {target.name}: {target.figure[1]} {found.reached:,.2f}{reference}, {judged}")
+            say(f"  {mark} {target.name}: {target.figure[1]} {reached:,.2f}{reference}, {judged}")
     say(*(f"  FAILED: {system}: {reason} (see {LOGS})" for system, reason in outcome.failures.items()))
     say(*(f"  the baseline cannot run {system}: {reason}" for system, reason in baseline.failures.items()), "")
 

@@ -26,11 +26,9 @@ from benchmarks.scorecard import (
     Measured,
     Results,
     Run,
-    Target,
     all_experiments,
     cell,
     middle,
-    score,
 )
 
 RESULTS = ROOT / "benchmarks" / "results.json"
@@ -56,7 +54,6 @@ class Table(NamedTuple):
 NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
-PEERS = {ETCD: "etcd", REDIS: "Redis", tasks.POOL: f"`{tasks.POOL}`", map_reduce.DASK: "Dask"}
 TABLES = {
     "store": Table(
         ["store"],
@@ -78,7 +75,7 @@ TABLES = {
         {OWN: "Raft", PAXOS: "Multi-Paxos"},
         [store.PUT_TIME[1], store.PUTS[256], store.PUT_TIME[256], failover.OUTAGE],
     ),
-    "tasks": Table(["tasks"], OURS | {tasks.POOL: PEERS[tasks.POOL]}),
+    "tasks": Table(["tasks"], OURS | {tasks.POOL: f"`{tasks.POOL}`"}),
     "pipelines": Table(["pipelines"], OURS | {"Dask": "Dask"}),
     "map_reduce": Table(["map_reduce"], MAP_REDUCE | {map_reduce.DASK: "Dask's bags"}),
     "services": Table(["services"], OURS | {"Ray": "Ray and Ray Serve"}),
@@ -202,28 +199,6 @@ def figures(table: Table, results: Results) -> str:
     return markdown(rows, [command, *remarks(names, table.columns, results)])
 
 
-def target_row(name: str, target: Target, results: Results) -> list[str]:
-    system = target.figure[1]
-    variant = (MAP_REDUCE if name.startswith("map_reduce") else {} if name.startswith("tasks") else NODES).get(system)
-    what = f"{target.name} ({variant})" if variant else target.name
-    bound = f"{'≤' if target.at_most else '≥'} {target.bound:g}{' ×' * bool(target.reference)}"
-    found = score(target, merged([name], results))
-    if found is None:
-        return [what, "", "", "", bound, "not measured"]
-    peer = ratio = ""
-    if target.reference:
-        peer, ratio = f"{PEERS.get(target.reference[1], 'puts')}: {cell(found.reference)}", f"{found.reached:.2f} ×"
-    return [what, cell(found.figure), peer, ratio, bound, "met" if found.met else "**missed**"]
-
-
-def targets(results: Results) -> str:
-    main = {name: each for name, each in all_experiments().items() if each.is_main}
-    rows = [target_row(name, target, results) for name, each in main.items() for target in each.targets if target.main]
-    header = ["", "zcluster", "compared with", "ratio", "target", ""]
-    rounds = f"`bin/benchmarks --only targets`, at least {min(each.rounds for each in main.values())} rounds."
-    return markdown([header, *rows], [rounds, *remarks(list(main), (), results)])
-
-
 def headlines(results: Results) -> str:
     """Return the README's paragraph. It takes figures from the page's usual run only."""
     link = "[Performance](docs/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
@@ -242,7 +217,7 @@ def headlines(results: Results) -> str:
 
 
 def block(name: str, results: Results) -> str:
-    others = {"run": conditions, "targets": targets, "headlines": headlines}
+    others = {"run": conditions, "headlines": headlines}
     return others[name](results) if name in others else figures(TABLES[name], results)
 
 

@@ -36,7 +36,7 @@ Measured = dict[str, dict[str, list[float | None]]]
 class Target(NamedTuple):
     """A bound on a figure, or on its ratio to `reference`. Both are (title, system), and from the same experiment.
 
-    A `main` target is in the table of docs/performance.md. The others are only printed.
+    `bin/benchmarks` prints a verdict on each. `--only targets` selects the experiments that have a `main` target.
     """
 
     name: str
@@ -101,15 +101,6 @@ Results = dict[str, Outcome]
 """By the experiment's name."""
 
 
-class Score(NamedTuple):
-    """How a target stands. `reached` is the ratio to `reference`, or the figure itself if there is none."""
-
-    figure: float
-    reference: float | None
-    reached: float
-    met: bool
-
-
 def all_experiments() -> dict[str, Experiment]:
     """Return the experiments by their names, SCENARIO.EXPERIMENT. Those with main targets come first."""
     found = {
@@ -153,14 +144,13 @@ def cell(value: float | None) -> str:
     return f"{value:,.{0 if value >= 100 or value % 1 == 0 else 1 if value >= 10 else 2}f}"
 
 
-def score(target: Target, measured: Measured) -> Score | None:
-    """Return None if a figure is missing."""
+def score(target: Target, measured: Measured) -> float | None:
+    """Return the value that the target bounds: a ratio, or the figure itself. None means that a figure is missing."""
     figure = middle(measured, *target.figure)
     reference = middle(measured, *target.reference) if target.reference else None
     if figure is None or (target.reference and not reference):
         return None
-    reached = figure / (reference or 1)
-    return Score(figure, reference, reached, reached <= target.bound if target.at_most else reached >= target.bound)
+    return figure / (reference or 1)
 
 
 def slower(measured: Measured, baseline: Measured) -> Iterator[str]:

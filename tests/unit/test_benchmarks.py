@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import report, store, tasks
+from benchmarks.__main__ import say_outcome
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Outcome, Results, Run, all_experiments, slower
 
 RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
@@ -40,7 +41,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 def test_every_experiment_has_a_table_on_the_page() -> None:
     blocks = {match[2] for match in report.BLOCK.finditer(report.PAGE.read_text())}
-    assert blocks == {"run", "targets", *report.TABLES}
+    assert blocks == {"run", *report.TABLES}
     shown = {name for table in report.TABLES.values() for name in report.named_by(table.sources)}
     assert shown == set(all_experiments())
 
@@ -56,12 +57,16 @@ def test_chart_is_that_of_the_stored_results() -> None:
     assert report.PICTURE.read_text() == report.picture(report.load()), "run: python -m benchmarks.report"
 
 
-def test_targets_compare_medians_in_the_right_direction(results: Results) -> None:
-    rows = report.block("targets", results).splitlines()
-    assert f"| {PUT_TIME} (3 nodes) | 700 | etcd: 1,000 | 0.70 × | ≤ 0.75 × | met |" in rows
-    assert f"| {PUT_TIME} (1 node) | 600 | Redis: 400 | 1.50 × | ≤ 1.1 × | **missed** |" in rows
-    assert f"| {PUTS} (3 nodes) | 41,234 | etcd: 5,000 | 8.25 × | ≥ 8 × | met |" in rows
-    assert f"| {PUTS} (3 nodes) |  |  |  | ≥ 1.1 × | not measured |" in rows
+def test_targets_compare_medians_in_the_right_direction(results: Results, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("store.one", "store.many"):
+        say_outcome(all_experiments()[name], results[name], Outcome(RUN, {}))
+
+    verdicts = [line for line in capsys.readouterr().out.splitlines() if line.startswith("  * ")]
+    assert verdicts == [  # Redis has no figure in store.many, so its targets there get no verdict
+        f"  * {PUT_TIME}: {OWN} 0.70 x {ETCD}, met (at most 0.75)",
+        f"  * {PUT_TIME}: {ONE_NODE} 1.50 x {REDIS}, MISSED (at most 1.1)",
+        f"  * {PUTS}: {OWN} 8.25 x {ETCD}, met (at least 8)",
+    ]
 
 
 def test_page_names_its_run_once_and_says_what_is_missing(results: Results, pages: Path) -> None:
@@ -81,10 +86,7 @@ def test_figures_of_another_run_are_marked_and_stay_out_of_the_headlines(results
     results["tasks.submits"].run = replace(RUN, started="2032-01-01 00:00:00 UTC", source="")
 
     remark = "tasks.submits is from another run: 2032-01-01 00:00:00 UTC, commit `1234abcd` with uncommitted changes"
-    assert [name for name in ("targets", *report.TABLES) if remark in report.block(name, results)] == [
-        "targets",
-        "tasks",
-    ]
+    assert [name for name in report.TABLES if remark in report.block(name, results)] == ["tasks"]
     assert "150 µs" not in report.block("headlines", results)
 
 
