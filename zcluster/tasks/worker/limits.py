@@ -125,7 +125,7 @@ def over_memory(used: int, limit: int, *, is_used: bool) -> Ending:
     """Return the ending of a run whose process has `used` bytes. `is_used`: the process had earlier tasks."""
     text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
     earlier = f". {p.AFTER_EARLIER_TASKS}" if is_used else ""
-    return Ending(p.OVER_MEMORY, f"{text}; the cluster's setting is worker_memory_bytes{earlier}")
+    return Ending(p.OVER_MEMORY, f"{text}; to raise the limit: zcluster config set worker_memory_bytes N{earlier}")
 
 
 def timed_out(timeout_ns: Nanoseconds) -> Ending:
