@@ -1,6 +1,7 @@
-"""A released import path of `zcluster.adapters` and its modules."""
+"""A released import path of `zcluster.adapters` and its modules; see `release.moved`."""
+
+import sys
 
 from zcluster import adapters
-from zcluster.adapters import *  # noqa: F403
 
-__path__ = adapters.__path__
+sys.modules[__name__] = adapters

@@ -27,7 +27,7 @@ def test_released_path_names_the_current_object(released):
 
 def test_adapter_modules_import_under_their_released_package():
     released, current = (importlib.import_module(f"zcluster.{name}.calls") for name in ("engines", "adapters"))
-    assert released.__file__ == current.__file__
+    assert released is current
 
 
 def test_a_former_name_of_no_module_is_not_found():

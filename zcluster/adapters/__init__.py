@@ -2,12 +2,10 @@
 
     systems     what a client is composed of: the interface `System`, and a zcluster cluster as one
     external    the `System` of each adapter
-    dask, ray   the two task adapters
+    dask        the task adapter for Dask
+    ray/        the task adapter for Ray, and its backends for actors and services
     tasks       the task backend over a task adapter: futures, retries and `map`
     results     large results that stay on the workers, and futures as arguments
-    ray_results the large results that Ray keeps, and its errors
-    ray_actors/ the actors' backend for Ray
-    ray_services, ray_replica   the services' backend for Ray, and one replica there
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
@@ -29,6 +27,9 @@ from contextlib import contextmanager
 from typing import Final, Literal, NamedTuple
 
 from zcluster.errors import InvalidInput, NotSupported
+from zcluster.release import moved
+
+moved.install()  # actors and services on Ray hold pickles with former names
 
 
 class Adapter(NamedTuple):

@@ -136,12 +136,12 @@ class Dask(TaskSystem):
 
 class Ray(TaskSystem):
     def open_adapter(self, address: str) -> TaskAdapter:
-        from zcluster.adapters.ray import RayAdapter
+        from zcluster.adapters.ray.tasks import RayAdapter
 
         return RayAdapter(address)
 
     def service_backend(self, store: System) -> ServiceBackend:
-        from zcluster.adapters.ray_services import RayServices
+        from zcluster.adapters.ray.services import RayServices
 
         if store is self:
             raise self._no_store()

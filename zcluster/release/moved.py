@@ -21,8 +21,13 @@ if TYPE_CHECKING:
 
 MOVES = {
     "zcluster.tasks.shipping": "zcluster.shipping",
+    "zcluster.adapters.ray_actors": "zcluster.adapters.ray.actors",
+    "zcluster.adapters.ray_replica": "zcluster.adapters.ray.replica",
+    "zcluster.adapters.ray_results": "zcluster.adapters.ray.results",
+    "zcluster.adapters.ray_services": "zcluster.adapters.ray.services",
+    "zcluster.engines": "zcluster.adapters",
 }
-"""The current name for each former name. The entry of a package also covers the modules in it."""
+"""The current name for each former name. The entry of a package also covers its modules; the first match counts."""
 _FORMER_NAMES = {current: former for former, current in MOVES.items()}
 
 

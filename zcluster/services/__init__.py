@@ -12,7 +12,7 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
     keeper, scaling         the deployment's side; `publishing` writes its records, and `release` ends old code
     records, overview       the store's keys, and their summary for `status`
     backend                 the interface that a cluster and Ray implement; `threads` limits a replica's threads
-    cluster, replica, gauge that interface for a cluster; Ray's is `adapters.ray_services`
+    cluster, replica, gauge that interface for a cluster; Ray's is `adapters.ray.services`
 
 Guarantees:
   * A call begins at most once, unless `retries` asks for more. Calls have no order.

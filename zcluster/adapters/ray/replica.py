@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zcluster.actors.handle import has_async_methods
+from zcluster.release.moved import keep_pickled_names
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
@@ -218,3 +219,6 @@ class _Collector:
         timer = asyncio.get_running_loop().call_later(self._left_s(), self._is_due.set)
         await self._is_due.wait()
         timer.cancel()
+
+
+keep_pickled_names(__name__)

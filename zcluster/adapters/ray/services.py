@@ -1,4 +1,4 @@
-"""The `ServiceBackend` for Ray. Replicas are `ray_replica` actors, and their records are in the client's store.
+"""The `ServiceBackend` for Ray. Replicas are `replica` actors, and their records are in the client's store.
 
 Ray does not tell whether a call had begun when its actor died, so every call that was sent counts as begun. A caller
 sees only its own calls in a replica's load, and cannot recall one that waits in a busy replica.
@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.actors.backend import ActorBackend, ActorFuture, ActorRef
 from zcluster.adapters.calls import Packed, pack
-from zcluster.adapters.ray_actors.channel import CallFuture, Channel, callbacks
-from zcluster.adapters.ray_actors.host import Identity, Method
-from zcluster.adapters.ray_replica import HandedBack, RayReplica
+from zcluster.adapters.ray.actors.channel import CallFuture, Channel, callbacks
+from zcluster.adapters.ray.actors.host import Identity, Method
+from zcluster.adapters.ray.replica import HandedBack, RayReplica
 from zcluster.adapters.results import ResultFuture, input_error
+from zcluster.release.moved import keep_pickled_names
 from zcluster.services import backend as backends
 from zcluster.services.backend import Blueprint, Question, Reading
 from zcluster.services.routing import RoutedCall, Target
@@ -183,3 +184,6 @@ class RayLauncher:
 
     def close(self) -> None:
         pass
+
+
+keep_pickled_names(__name__)

@@ -16,8 +16,8 @@ import ray
 from zcluster.actors.backend import ActorInfo, ActorRef
 from zcluster.actors.lifetime import check_class
 from zcluster.adapters.calls import pack
-from zcluster.adapters.ray_actors.channel import Channel, RayActor, callbacks
-from zcluster.adapters.ray_actors.host import (
+from zcluster.adapters.ray.actors.channel import Channel, RayActor, callbacks
+from zcluster.adapters.ray.actors.host import (
     NAMED,
     NAMESPACE,
     UNNAMED,
@@ -27,7 +27,7 @@ from zcluster.adapters.ray_actors.host import (
     find_host,
     read_status,
 )
-from zcluster.adapters.ray_results import OBJECT_STORE
+from zcluster.adapters.ray.results import OBJECT_STORE
 from zcluster.adapters.results import with_inputs
 from zcluster.errors import Conflict, Timeout, WrongType
 from zcluster.tasks.options import RAY

@@ -26,15 +26,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import ray
 
-from zcluster.adapters.calls import run_call
-from zcluster.adapters.ray_results import OBJECT_STORE, translate
+from zcluster.adapters.ray import run_task
+from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Conflict, NotRunning, NotSupported
 from zcluster.tasks.options import RAY
 
 if TYPE_CHECKING:
-    from zcluster.adapters.ray_actors.backend import RayActors
+    from zcluster.adapters.ray.actors.backend import RayActors
 
 Done = Callable[[Outcome], None]
 
@@ -43,12 +43,6 @@ GATHER_FROM: Final = 16
 GATHER_MAX: Final = 2_000
 """A bound on the gathered tasks, because each `ray.wait` examines all of them."""
 GATHER_SECONDS: Final = 0.05
-
-
-def run_task(call: bytes, *values: Any) -> tuple[bytes, bytes | None]:
-    """Run on a worker: return (outcome, None), or (b"", outcome) for an outcome that Ray is to keep."""
-    outcome = run_call(call, *values)
-    return (b"", outcome[0]) if isinstance(outcome, list) else (outcome, None)
 
 
 class SharedRay:
@@ -81,7 +75,7 @@ class SharedRay:
             is_last = self._clients == {client}
             self._clients.discard(client)
             if is_last:
-                if (channel := sys.modules.get("zcluster.adapters.ray_actors.channel")) is not None:
+                if (channel := sys.modules.get("zcluster.adapters.ray.actors.channel")) is not None:
                     channel.end_channels()
                 ray.shutdown()
             return is_last
@@ -220,7 +214,7 @@ class RayAdapter(TaskAdapter):
         return int(ray.cluster_resources().get("CPU", 1))
 
     def actors(self) -> RayActors:
-        from zcluster.adapters.ray_actors.backend import RayActors
+        from zcluster.adapters.ray.actors.backend import RayActors
 
         with self._lock:
             if self._actors is None:

@@ -25,7 +25,7 @@ import ray
 
 from zcluster.actors.backend import ActorFuture
 from zcluster.adapters.calls import Packed, pack, unpack
-from zcluster.adapters.ray_actors.host import (
+from zcluster.adapters.ray.actors.host import (
     Host,
     Identity,
     Method,
@@ -35,9 +35,10 @@ from zcluster.adapters.ray_actors.host import (
     host_of_this_thread,
     read_status,
 )
-from zcluster.adapters.ray_results import OBJECT_STORE, translate
+from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, ResultFuture, input_error, with_inputs
 from zcluster.errors import ActorDied, CallCycle, NotSupported
+from zcluster.release.moved import keep_pickled_names
 from zcluster.tasks.client.inputs import Inputs
 from zcluster.tasks.options import RAY
 
@@ -313,3 +314,6 @@ class RayActor:
         if self.channel.on_share is not None:
             self.channel.on_share(self.channel)
         return RayActor, (self.channel.identity, self._retries)
+
+
+keep_pickled_names(__name__)
