@@ -52,6 +52,16 @@ def tally(batch):
     with batch.transaction() as step:
         step.increment("clicks", len(batch))
 """
+AUDIT = """
+import sys
+
+def note_unpickled(event, arguments):
+    if event == "pickle.find_class" and arguments[0].startswith("zcluster."):
+        with open({file!r}, "a") as file:
+            file.write(".".join(arguments) + "\\n")
+
+sys.addaudithook(note_unpickled)
+"""
 
 
 class Installation:
@@ -61,6 +71,13 @@ class Installation:
         self.package = directory / "zcluster"
         self._directory = directory
         (directory.parent / "shop.py").write_text(SHOP)
+        self._unpickled = directory.parent / "unpickled"
+        directory.mkdir()
+        (directory / "sitecustomize.py").write_text(AUDIT.format(file=str(self._unpickled)))
+
+    def unpickled_names(self) -> set[str]:
+        """Return the classes and functions of zcluster that the processes have received in pickles."""
+        return set(self._unpickled.read_text().split())
 
     def install_current(self) -> None:
         shutil.rmtree(self.package, ignore_errors=True)

@@ -15,6 +15,8 @@ import pytest
 import zcluster
 from tests.e2e.releases import PREVIOUS_VERSION, Installation
 from tests.polling import until
+from tests.protocols import recording
+from tests.protocols.inventory import PROTOCOLS
 from zcluster.actors.hosting.files import Recipe
 from zcluster.admin import lifecycle
 from zcluster.api import Client
@@ -80,6 +82,14 @@ def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_t
         installation.install_previous()
         outdated = json.loads(installation.command("status", "--json"))["outdated"]
         assert outdated["supervisor"] == zcluster.__version__
+
+    recorded = {word for protocol in PROTOCOLS for word in recording.read(protocol).split()}
+    unrecorded = {name for name in installation.unpickled_names() if current_name(name) not in recorded}
+    assert not unrecorded, "add these to a protocol in tests/protocols/inventory.py"
+
+
+def current_name(name: str) -> str:
+    return name.replace("zcluster.tasks.shipping.", "zcluster.shipping.")
 
 
 @pytest.mark.deep

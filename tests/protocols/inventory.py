@@ -51,11 +51,11 @@ PROTOCOLS = (
         protocol.PROTOCOL,
         "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
         pickled=_paths(
-            "actors api._reconnect apps executor joblib jobs.execute jobs.hooks jobs.host jobs.transitions mapreduce "
-            "services shipping tasks"
+            "actors adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks jobs.host "
+            "jobs.transitions mapreduce services shipping streams.groups.member.Options tasks"
         ),
         whole=_paths(
-            "tasks.protocol tasks.queries mapreduce.codec.Codec "
+            "tasks.interrupt.Interrupted tasks.protocol tasks.queries mapreduce.codec.Codec "
             "mapreduce.functions.FunctionJob mapreduce.job.Job mapreduce.streaming.job.StreamingJob"
         ),
     ),
@@ -65,7 +65,7 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/actors/connection.py",
         pickled=_paths(
             "actors.cluster actors.handle actors.monitor actors.pickling actors.sources services.backend.Reading "
-            "services.cluster services.handle shipping.payload shipping.pickling"
+            "adapters.systems api._reconnect services.cluster services.handle shipping.payload shipping.pickling"
         ),
         whole=_paths("actors.connection services.records"),
     ),
@@ -94,7 +94,8 @@ LOCAL = _paths(
     jobs.backlog jobs.calls jobs.info jobs.request jobs.workload jobs.transitions.Policy jobs.transitions.Version
     jobs.transitions.Write
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run
-    services.batching.Result services.batching.batching_of services.overview services.routing services.scaling
+    services.batching.Result services.batching.batching_of services.overview services.release services.routing
+    services.scaling
     tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
     tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
     tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
@@ -105,5 +106,7 @@ LOCAL = _paths(
 )
 """The places whose records and functions never leave their process."""
 
-PICKLING = _paths("actors api apps executor joblib jobs mapreduce services shipping tasks")
+PICKLING = _paths(
+    "actors adapters.systems api apps executor joblib jobs mapreduce services shipping streams.groups.member tasks"
+)
 """The places that hand functions and classes of zcluster to a pickler."""
