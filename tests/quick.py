@@ -1,6 +1,7 @@
 """A pytest plugin that chooses tests: the quick run of plain `bin/test`, and a run that continues an earlier one.
 
-`--quick` keeps all tests except those of END_TO_END, and of these it keeps CHOSEN.
+`--quick` keeps the unit tests that are not marked `slow`, and the tests in CHOSEN. All of them must pass with only the
+`test` extra of pyproject.toml installed.
 `--passed FILE` leaves out the tests that the file lists, and adds each test that passes to it.
 """
 
@@ -10,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-END_TO_END = ("tests/e2e/", "tests/adapters/")
+UNIT = "tests/unit/"
 CHOSEN = {
     "store.md": [
         "e2e/test_survival.py::test_kill_cycles_lose_nothing",
         "e2e/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
+        "e2e/interruptions/test_timers.py::test_timers_disturb_no_other_call_thread_lease_or_watch",
     ],
     "coordination.md": ["e2e/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"],
     "streams.md": ["e2e/test_streams.py::test_records_come_back_from_files_and_from_the_tail"],
@@ -39,7 +41,7 @@ CHOSEN = {
     "job-runners.md": ["e2e/jobs/test_processes.py::test_a_job_has_the_import_and_the_hooks_of_the_deployed_program"],
     "job-monitoring.md": ["e2e/jobs/test_monitoring.py::test_metrics_commands_and_dashboard_agree"],
     "sharing.md": ["e2e/neighbours/test_guests.py::test_a_group_is_admitted_and_can_be_shut_out_again"],
-    "web.md": ["e2e/test_django.py::test_scenarios_of_the_project"],
+    "web.md": ["integration/test_fixtures.py::test_fastapi_example_passes_its_test_and_a_failure_shows_the_jobs"],
     "command-line.md": [
         "e2e/cli/test_commands.py::test_demo",
         "e2e/cli/test_dashboard.py::test_kill_from_the_page",
@@ -48,12 +50,15 @@ CHOSEN = {
     "faults.md": ["e2e/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
     "testing.md": ["e2e/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
     "checking.md": ["e2e/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
+    "simulator.md": ["sim/test_runs.py::test_report_is_independent_of_process_count"],
+    "benchmarking.md": ["e2e/cli/test_commands.py::test_bench_kv_tasks_sweep_and_compare"],
     "operations.md": [
         "e2e/test_engines.py::test_a_backup_is_restored_into_the_other_engine",
         "e2e/supervisor/test_scale.py::test_client_finds_new_nodes",
         "e2e/cli/test_config.py::test_replicas_agree_about_limits_through_kills_replays_and_interruptions",
         "e2e/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
     ],
+    "moving.md": ["e2e/test_moving.py::test_a_rollback_loses_none_of_the_newer_jobs"],
     "metrics.md": ["e2e/test_metrics.py::test_counts_are_those_of_what_clients_did"],
     "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],
 }
@@ -63,16 +68,40 @@ _outcomes: dict[str, bool] = {}
 
 
 def pytest_addoption(parser):
-    parser.addoption("--quick", action="store_true", help="of the end-to-end tests, only a few for each feature")
+    parser.addoption("--quick", action="store_true", help="only fast unit tests, and a few others for each feature")
     parser.addoption("--passed", metavar="FILE", help="leave out the tests listed in FILE, and add those that pass")
 
 
+def _chosen_ids() -> set[str]:
+    ids = set()
+    for tests in CHOSEN.values():
+        ids.update(f"tests/{test}" for test in tests)
+    return ids
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Keep the quick run from importing other test modules, which takes time and may need the `dev` extra."""
+    if not config.option.quick or not collection_path.match("test_*.py"):
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    if path.startswith(UNIT) or any(test.startswith(f"{path}::") for test in _chosen_ids()):
+        return None
+    return True
+
+
 def _left_out_of_quick_run(items) -> set[str]:
-    chosen = {f"tests/{test}" for tests in CHOSEN.values() for test in tests}
-    names = {item.nodeid: {item.nodeid, item.nodeid.partition("[")[0]} for item in items}
-    if unknown := chosen.difference(*names.values()):
-        raise pytest.UsageError(f"tests/quick.py chooses tests that do not exist: {sorted(unknown)}")
-    return {test for test, aliases in names.items() if test.startswith(END_TO_END) and chosen.isdisjoint(aliases)}
+    chosen = _chosen_ids()
+    missing = set(chosen)
+    left_out = set()
+    for item in items:
+        names = {item.nodeid, item.nodeid.partition("[")[0]}
+        missing -= names
+        is_fast_unit_test = item.nodeid.startswith(UNIT) and not item.get_closest_marker("slow")
+        if not is_fast_unit_test and chosen.isdisjoint(names):
+            left_out.add(item.nodeid)
+    if missing:
+        raise pytest.UsageError(f"tests/quick.py chooses tests that do not exist: {sorted(missing)}")
+    return left_out
 
 
 def pytest_collection_modifyitems(config, items):

@@ -210,10 +210,32 @@ def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) ->
     assert re.findall(r"::(\w+)", listed) == ["test_fails", "test_skips", "test_fails_late"]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "kind", "has_static_checks"),
+    [
+        ([], "--test", False),
+        (["--passed=file"], "--test", False),
+        (["--portable"], "--dev", False),
+        (["--all", "--passed=file"], "--dev", True),
+    ],
+)
+def test_only_the_plain_run_does_without_the_development_tools(
+    tmp_path: Path, arguments: list[str], kind: str, has_static_checks: bool
+) -> None:
+    (tmp_path / "bin").mkdir()
+    script = shutil.copy(ROOT / "bin" / "test", tmp_path / "bin")
+    (tmp_path / "bin" / "setup-venv").write_text("import sys; sys.stderr.write(sys.argv[1]); print('/bin/echo')")
+    (tmp_path / "bin" / "check").write_text("print('static checks')")
+    done = subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True, check=True)
+    assert done.stderr == kind
+    assert ("static checks" in done.stdout) == has_static_checks
+    assert ("--quick" in done.stdout) == ("--all" not in arguments)
+
+
 def test_the_quick_run_has_an_end_to_end_test_for_every_guide() -> None:
     guides = (ROOT / "docs" / "README.md").read_text().partition("## Guides")[2].partition("\n## ")[0]
     pages = set(re.findall(r"^\| \[.*?\]\(([\w-]+\.md)\)", guides, re.MULTILINE))
-    assert pages - {"simulator.md"} == set(CHOSEN)  # the simulator starts no process; tests/sim always runs
+    assert pages == set(CHOSEN)
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,8 @@ class Setup:
             self.steps.append(f"remove {command[-1]}")
             return
         installer = command[command.index("-m") + 1]
-        self.steps.append(f"{installer} [dev]" if command[-1].endswith("[dev]") else installer)
+        extra = command[-1].removeprefix(str(self.root))
+        self.steps.append(f"{installer} {extra}".strip())
         if installer == "uv" and not self.uv_works:
             raise self.module.SetupFailed("no index")
         if self.fails is not None:
@@ -117,6 +118,16 @@ def test_the_tools_of_developers_come_on_top_and_stay(setup: Setup) -> None:
     assert setup("--dev") == (0, ["uv [dev]"])
     assert setup() == (0, [])
     assert setup("--dev") == (0, [])
+
+
+def test_the_quick_run_gets_only_its_own_packages_and_keeps_those_of_developers(setup: Setup) -> None:
+    assert setup() == (0, ["venv", "pip"])
+    assert setup("--test") == (0, ["pip [test]"])
+    assert setup("--test") == setup() == (0, [])
+    assert setup("--dev") == (0, ["uv [dev]"])
+    assert setup("--test") == (0, [])
+    setup.pyproject.write_text("two")
+    assert setup("--test") == (0, ["uv [dev]"])
 
 
 def test_the_set_up_succeeds_without_wheels_for_the_search_example(setup: Setup) -> None:
