@@ -149,6 +149,7 @@ def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
         return []
     warning = (
         f"Each process imports {module} again, because forks cannot share {names}. "
+        "After a deploy, jobs wait for that import. "
         "To avoid that, set such things up in on_start or in a service's constructor"
     )
     return [warning]
