@@ -70,6 +70,7 @@ def draw_window(window: Window) -> str:
 
 
 def _claim(window: Window) -> str:
+    """Return the sentence below the page's heading, which says what the picture proves."""
     count = len(window.operations)
     what = "this operation" if count == 1 else f"these {count} operations"
     start = "from the absent key at the beginning" if window.from_start else "whatever the value was before"
@@ -87,21 +88,35 @@ def draw_lanes(window: Window) -> list[str]:
     shown = sorted([*window.operations, *window.maybe], key=lambda o: (o.call, o.line))
     bars, lanes, moments = _bars(window, shown)
     texts = [_lane_text(window, bar) for bar in bars]
-    columns: list[int] = []
-    for moment in range(moments):
-        ends = [columns[b.first] + len(text) - 1 for b, text in zip(bars, texts, strict=True) if b.last == moment]
-        columns.append(max([*ends, columns[-1] + 2 if columns else 0]))
+    columns = _columns(bars, texts, moments)
     width = max([columns[-1] + 2, *(columns[b.first] + len(text) for b, text in zip(bars, texts, strict=True))])
     rows = [[" "] * width for _ in lanes]
     for bar, text in zip(bars, texts, strict=True):
-        first, last = columns[bar.first], width if bar.last is None else columns[bar.last] + 1
-        middle = text[-2] if bar.last is not None else text[-1]
-        end = text[-1]
-        drawn = text[:-1] + middle * (last - first - len(text)) + end
-        rows[bar.lane][first:last] = drawn
-    names = [f"client {c}" if not n or lanes[n - 1] != c else "" for n, c in enumerate(lanes)]
+        start = columns[bar.first]
+        if bar.last is None:
+            end = width
+            filler = text[-1]
+        else:
+            end = columns[bar.last] + 1
+            filler = text[-2]
+        rows[bar.lane][start:end] = text[:-1] + filler * (end - start - len(text)) + text[-1]
+    names = [""] * len(lanes)
+    for client in lanes:
+        names[lanes.index(client)] = f"client {client}"  # on the client's first lane only
     margin = max(map(len, names)) + 3
     return [(name.ljust(margin) + "".join(row)).rstrip() for name, row in zip(names, rows, strict=True)]
+
+
+def _columns(bars: Sequence[_Bar], texts: Sequence[str], moments: int) -> list[int]:
+    """Return the text column of each moment, as far left as the bars that end there allow."""
+    columns: list[int] = []
+    for moment in range(moments):
+        column = columns[-1] + 2 if columns else 0
+        for bar, text in zip(bars, texts, strict=True):
+            if bar.last == moment:
+                column = max(column, columns[bar.first] + len(text) - 1)
+        columns.append(column)
+    return columns
 
 
 def _lane_text(window: Window, bar: _Bar) -> str:
@@ -109,9 +124,12 @@ def _lane_text(window: Window, bar: _Bar) -> str:
     if bar.operation == window.stuck:
         return f"╞═ ✗ {bar.text} ═╡"
     if bar.operation.status != "ok":
-        return f"├╌ {bar.text} ? ╌" + ("╌" if bar.last is None else "┤")
-    place = next((f"{n} " for n, operation in enumerate(window.order, 1) if operation is bar.operation), "")
-    return f"├─ {place}{bar.text} ─┤"
+        end = "╌" if bar.last is None else "┤"
+        return f"├╌ {bar.text} ? ╌{end}"
+    for number, operation in enumerate(window.order, 1):
+        if operation is bar.operation:
+            return f"├─ {number} {bar.text} ─┤"
+    return f"├─ {bar.text} ─┤"
 
 
 # -- the lanes --------------------------------------------------------------------------------------------------------
@@ -126,9 +144,12 @@ def _bars(window: Window, shown: Sequence[Operation]) -> tuple[list[_Bar], list[
         base = len(lanes)
         for operation in (o for o in shown if o.client == client):
             free = next((number for number, until in enumerate(busy) if until < operation.call), len(busy))
-            end = float("inf") if operation.returned is None else float(operation.returned)
-            busy[free : free + 1] = [end]
-            last = None if operation.returned is None else rank[operation.returned]
+            end = float("inf")
+            last = None
+            if operation.returned is not None:
+                end = float(operation.returned)
+                last = rank[operation.returned]
+            busy[free : free + 1] = [end]  # adds a lane if none is free
             bars.append(_Bar(operation, window.describe(operation), base + free, rank[operation.call], last))
         lanes += [client] * len(busy)
     return bars, lanes, len(moments)
@@ -148,11 +169,14 @@ def _places(bars: Sequence[_Bar], moments: int) -> list[float]:
         least = [places[earlier] + distance for earlier, distance in after.get(number, ())]
         places[number] = max([places[number - 1] + STEP, *least])
     used = places[-1] - places[0]
-    stretch = min(STRETCH_MAX, max(1.0, (WIDTH - 2 * LEFT - 60) / used)) if used else 1.0
+    stretch = 1.0
+    if used:
+        stretch = min(STRETCH_MAX, max(1.0, (WIDTH - 2 * LEFT - 60) / used))
     return [places[0] + (place - places[0]) * stretch for place in places]
 
 
 def _picture(window: Window, shown: Sequence[Operation]) -> str:
+    """Return the SVG element with all lanes and bars."""
     bars, lanes, moments = _bars(window, shown)
     places = _places(bars, moments)
     width = max(WIDTH, places[-1] + 60, *(places[b.first] + len(b.text) * CHARACTER + 24 for b in bars))
@@ -177,17 +201,29 @@ def _picture(window: Window, shown: Sequence[Operation]) -> str:
 
 
 def _bar(bar: _Bar, x: float, end: float, y: float, number: int | None, stuck: bool, span: str) -> str:
+    """Return the SVG group of one bar from `x` to `end`. `number` is its position in the longest valid order."""
     operation = bar.operation
-    color = "var(--bad)" if stuck else "var(--good)" if operation.status == "ok" else "var(--maybe)"
-    sure = operation.status == "ok"
-    look = f'fill="{color}"' if sure else f'fill="none" stroke="{color}" stroke-width="1.5" stroke-dasharray="5 4"'
+    has_succeeded = operation.status == "ok"
+    if stuck:
+        color = "var(--bad)"
+        weight = ' font-weight="700" style="fill: var(--bad)"'
+        mark = "✗"
+    else:
+        color = "var(--good)" if has_succeeded else "var(--maybe)"
+        weight = ""
+        mark = "" if number is None else str(number)
+    label = escape(bar.text)
+    if has_succeeded:
+        look = f'fill="{color}"'
+        mark_style = ""
+    else:
+        label += " ?"
+        look = f'fill="none" stroke="{color}" stroke-width="1.5" stroke-dasharray="5 4"'
+        mark_style = ' style="fill: var(--ink)"'
     where = f"line {operation.line} of the history, client {operation.client}, {span}"
-    weight = ' font-weight="700" style="fill: var(--bad)"' if stuck else ""
-    mark = "✗" if stuck else "" if number is None else str(number)
-    mark_style = "" if sure else ' style="fill: var(--ink)"'
     return (
         f"<g><title>{escape(where)}</title>"
-        f'<text x="{x:.1f}" y="{y + 19:.1f}"{weight}>{escape(bar.text)}{"" if sure else " ?"}</text>'
+        f'<text x="{x:.1f}" y="{y + 19:.1f}"{weight}>{label}</text>'
         f'<rect x="{x:.1f}" y="{y + 26:.1f}" width="{max(end - x, 6):.1f}" height="{BAR}" rx="5" {look}/>'
         f'<text class="number" x="{(x + end) / 2:.1f}" y="{y + 40.5:.1f}" text-anchor="middle"{mark_style}>'
         f"{mark}</text></g>"
@@ -196,6 +232,7 @@ def _bar(bar: _Bar, x: float, end: float, y: float, number: int | None, stuck: b
 
 # -- the order --------------------------------------------------------------------------------------------------------
 def _order(window: Window) -> str:
+    """Return the HTML list of the longest valid order, followed by the operation that does not fit."""
     items = [f'<li class="value">{escape(window.values[0])}</li>']
     for number, (operation, value) in enumerate(zip(window.order, window.values[1:], strict=True), 1):
         items.append(

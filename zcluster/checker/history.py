@@ -139,31 +139,44 @@ class Operation:
     @property
     def applied(self) -> tuple[Operation, ...]:
         """The operations of a transaction that took effect, if its outcome is known."""
-        return () if self.status != "ok" else self.then if self.output else self.otherwise
+        if self.status != "ok":
+            return ()
+        if self.output:
+            return self.then
+        return self.otherwise
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
-_MARK: Final = "\ufeff"
+_BYTE_ORDER_MARK: Final = "\ufeff"
 
 
 def parse_history(lines: Iterable[str | bytes]) -> list[Operation]:
-    """Parse all operations in file order, skipping empty lines. Raises: BadHistory."""
+    """Parse all operations in file order, skipping empty lines.
+
+    Raises:
+        BadHistory: A line is not a valid operation.
+    """
     operations = []
     for number, line in enumerate(lines, 1):
         if number == 1:  # editors on Windows begin a file with a byte-order mark
-            line = line.removeprefix(_MARK) if isinstance(line, str) else line.removeprefix(_MARK.encode())
+            line = (
+                line.removeprefix(_BYTE_ORDER_MARK)
+                if isinstance(line, str)
+                else line.removeprefix(_BYTE_ORDER_MARK.encode())
+            )
         if line.strip():
             operations.append(parse_operation(line, number))
     return operations
 
 
 def parse_operation(text: str | bytes, line: int = 0) -> Operation:
-    """One line of a history.
+    """Parse one line of a history.
 
     >>> parse_operation('{"client": 1, "op": "put", "key": "k", "value": "v", "call": 3, "status": "unknown"}').value
     'v'
 
-    Raises: BadHistory, which names the line and the field.
+    Raises:
+        BadHistory: The line is not a valid operation. The message names the line and the field.
     """
     try:
         fields = json.loads(text)
@@ -188,30 +201,40 @@ class _Fields:
     def operation(self) -> Operation:
         kind = cast(Kind, self._one_of("op", KINDS))
         status = cast(Status, self._one_of("status", STATUSES))
-        client, call = self._whole("client"), self._whole("call")
-        given = status == "ok" or self._fields.get("return") is not None
-        returned = self._whole("return") if given else None
+        client = self._whole("client")
+        call = self._whole("call")
+        returned = None
+        if status == "ok" or self._has("return"):
+            returned = self._whole("return")
         if returned is not None and returned < call:
             self._refuse("return", f"is {returned}, before call, {call}")
-        about = (client, kind, call, returned, status)
         if kind in PREFIX_KINDS:
             key_range = self._key_range(kind, answered=status == "ok")
             return Operation(client, kind, "", call, returned, status, line=self._line, key_range=key_range)
-        return self._transaction(*about) if kind == "transact" else self._one(*about)
+        if kind == "transact":
+            return self._transaction(client, kind, call, returned, status)
+        return self._one(client, kind, call, returned, status)
+
+    def _has(self, name: str) -> bool:
+        """Return whether an optional field is present and not null."""
+        return self._fields.get(name) is not None
 
     def _one(self, client: int, kind: Kind, call: int, returned: int | None, status: Status) -> Operation:
-        """An operation on one key."""
+        """Parse an operation on one key."""
         key = self._text("key")
-        value = self._text("value") if kind in ("put", "append") else None
+        value: str | None = None
         expect = None
-        if kind == "increment":
+        if kind in ("put", "append"):
+            value = self._text("value")
+        elif kind == "increment":
             value = self._number("value")
-        if kind == "cas":
-            value, expect = self._text_or_null("value"), self._text_or_null("expect")
+        elif kind == "cas":
+            value = self._text_or_null("value")
+            expect = self._text_or_null("expect")
         output = revision = None
         if status == "ok":
             output = self._output(kind)
-            if kind in ("put", "get") and self._fields.get("revision") is not None:
+            if kind in ("put", "get") and self._has("revision"):
                 revision = self._whole("revision")
         return Operation(client, kind, key, call, returned, status, value, expect, output, self._line, revision)
 
@@ -219,7 +242,7 @@ class _Fields:
         output = self._boolean("output") if status == "ok" else None
         branches = []
         for name, applied in (("then", output is True), ("else", output is False)):
-            known: Status = "ok" if applied else "fail" if status == "ok" else status
+            known = _branch_status(status, applied)
             parts = [_Fields(self._object(part, name), self._line) for part in self._list(name)]
             kinds = [cast(Kind, part._one_of("op", PARTS)) for part in parts]
             branches.append(tuple(p._one(client, k, call, returned, known) for p, k in zip(parts, kinds, strict=True)))
@@ -232,10 +255,14 @@ class _Fields:
     def _key_range(self, kind: Kind, *, answered: bool) -> KeyRange:
         prefix = self._text("prefix")
         if kind != "list":
-            return KeyRange(kind, prefix, size=self._size("output") if answered else None)
-        after = None if self._fields.get("after") is None else self._text("after")
-        limit = None if self._fields.get("limit") is None else self._size("limit")
-        listed = self._typed("output", "an object of keys and values", dict) if answered else {}
+            if answered:
+                return KeyRange(kind, prefix, size=self._size("output"))
+            return KeyRange(kind, prefix)
+        after = self._text("after") if self._has("after") else None
+        limit = self._size("limit") if self._has("limit") else None
+        listed = {}
+        if answered:
+            listed = self._typed("output", "an object of keys and values", dict)
         for key, value in listed.items():
             if not isinstance(value, str):
                 self._refuse("output", f"has strings as values, not {_shown(value)}")
@@ -263,7 +290,8 @@ class _Fields:
     def _comparison(self, pair: Any) -> Comparison:
         if (
             not isinstance(pair, list)
-            or [type(pair[0]) if pair else None, len(pair)] != [str, 2]
+            or len(pair) != 2
+            or type(pair[0]) is not str
             or type(pair[1]) not in (str, int, type(None))
         ):
             self._refuse("compare", f"has pairs of a key and a string, null or revision, not {_shown(pair)}")
@@ -277,12 +305,12 @@ class _Fields:
                 return self._boolean("output")
             case "increment":
                 return self._number("output")
-            case "append":
-                return None if self._fields.get("output") is None else self._text("output")
-            case "delete":
-                return None if self._fields.get("output") is None else self._boolean("output")
+            case "append" if self._has("output"):
+                return self._text("output")
+            case "delete" if self._has("output"):
+                return self._boolean("output")
             case _:
-                return None  # a put gives a revision or nothing; neither says anything about the key
+                return None  # an optional output is missing, or it is a put's, which says nothing about the key
 
     def _refuse(self, name: str, what: str) -> None:
         raise BadHistory(self._line, f'"{name}" {what}')
@@ -293,6 +321,7 @@ class _Fields:
         return self._fields[name]
 
     def _typed(self, name: str, wanted: str, *types: type) -> Any:
+        """Return a field that has one of `types`. `wanted` describes them for the error message."""
         content = self._get(name, wanted)
         if type(content) not in types:
             self._refuse(name, f"is {wanted}, not {_shown(content)}")
@@ -328,27 +357,42 @@ class _Fields:
         return str(content)
 
 
+def _branch_status(status: Status, applied: bool) -> Status:
+    """Return the status of the operations in one branch of a transaction that has `status`."""
+    if applied:
+        return "ok"
+    if status == "ok":
+        return "fail"  # the other branch was applied
+    return status
+
+
 def _shown(value: Any) -> str:
+    """Format a JSON value for an error message, in at most 40 characters."""
     text = json.dumps(value)
-    return text if len(text) <= 40 else text[:37] + "..."
+    if len(text) <= 40:
+        return text
+    return text[:37] + "..."
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
 def encode_operation(operation: Operation) -> str:
     """Encode an operation as one ASCII line without a newline, its fields in the documented order."""
-    fields = {"client": operation.client, **_about(operation)}
+    fields = {"client": operation.client, **_operation_fields(operation)}
     fields |= {"call": operation.call, "return": operation.returned, "status": operation.status}
     return json.dumps(fields)
 
 
-def _about(operation: Operation) -> dict[str, Any]:
+def _operation_fields(operation: Operation) -> dict[str, Any]:
     """Return the fields for an operation's arguments and answer."""
     if operation.key_range is not None:
-        return _about_range(operation.key_range, answered=operation.status == "ok")
+        return _range_fields(operation.key_range, answered=operation.status == "ok")
     fields: dict[str, Any] = {"op": operation.kind}
     if operation.kind == "transact":
         fields["compare"] = operation.compare
-        fields |= {"then": list(map(_about, operation.then)), "else": list(map(_about, operation.otherwise))}
+        fields |= {
+            "then": list(map(_operation_fields, operation.then)),
+            "else": list(map(_operation_fields, operation.otherwise)),
+        }
     else:
         fields["key"] = operation.key
     if operation.kind == "cas":
@@ -364,12 +408,14 @@ def _about(operation: Operation) -> dict[str, Any]:
     return fields
 
 
-def _about_range(key_range: KeyRange, *, answered: bool) -> dict[str, Any]:
+def _range_fields(key_range: KeyRange, *, answered: bool) -> dict[str, Any]:
     fields: dict[str, Any] = {"op": key_range.kind, "prefix": key_range.prefix}
     if key_range.kind == "list":
         fields |= {"after": key_range.after, "limit": key_range.limit}
-    if answered:
-        fields["output"] = dict(key_range.pairs) if key_range.kind == "list" else key_range.size
+    if answered and key_range.kind == "list":
+        fields["output"] = dict(key_range.pairs)
+    elif answered:
+        fields["output"] = key_range.size
     return fields
 
 
@@ -492,11 +538,12 @@ class Call:
         self._recorder.finish(self, "unknown", Answer())
 
     def operation(self, returned_ns: int | None, status: Status, answer: Answer) -> Operation:
+        """Return this call as an operation of the history, with the given outcome."""
         asked = replace(self._asked, call=self._called_ns, returned=returned_ns, status=status)
         branches = []
         for parts, applied in ((asked.then, answer.output is True), (asked.otherwise, answer.output is False)):
             answers = answer.results if applied else [Answer()] * len(parts)
-            known: Status = "ok" if applied else "fail" if status == "ok" else status
+            known = _branch_status(status, applied)
             told = [
                 replace(part, client=asked.client, call=asked.call, returned=returned_ns, status=known)
                 for part in parts
@@ -512,7 +559,7 @@ class Call:
 
 
 def part(kind: Kind, key: str, value: str | None = None) -> Operation:
-    """An operation of a transaction that is about to be sent."""
+    """Build one operation of a transaction, for `Recorder.transaction`."""
     return Operation(0, kind, key, 0, None, "unknown", value)
 
 
@@ -566,10 +613,11 @@ class RecordedStore:
         return result
 
     def get_versioned(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> Versioned:
-        """The value with its revision."""
+        """Read a key's value together with its revision."""
         with self._recorded("get", key) as answer:
             result = self._store.get(self._prefix + key, meta=True, consistency=consistency, timeout=timeout)
-            answer.output, answer.revision = _text(result.value), result.revision
+            answer.output = _text(result.value)
+            answer.revision = result.revision
         return result
 
     def delete(self, key: str, *, timeout: float = 10) -> bool:
@@ -666,7 +714,9 @@ def _part_answer(kind: Kind, result: Any) -> Answer:
     """Convert the result of one operation of a transaction."""
     if kind == "put":
         return Answer(None, _revision(result))
-    return Answer(result if isinstance(result, bool) else None if result is None else _argument(result))
+    if result is None or isinstance(result, bool):
+        return Answer(result)
+    return Answer(_argument(result))
 
 
 def by_component(operations: Sequence[Operation]) -> list[tuple[tuple[str, ...], list[Operation]]]:
@@ -677,8 +727,10 @@ def by_component(operations: Sequence[Operation]) -> list[tuple[tuple[str, ...],
     leads_to: dict[str, str] = {}  # a key -> another one of its component; the first one -> itself
 
     def first(key: str) -> str:
+        """Return the key that represents this key's component (union-find, with path halving)."""
         while leads_to[key] != key:
-            leads_to[key] = key = leads_to[leads_to[key]]
+            leads_to[key] = leads_to[leads_to[key]]
+            key = leads_to[key]
         return key
 
     order: dict[str, None] = {}

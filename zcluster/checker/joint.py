@@ -75,8 +75,13 @@ def number_of(value: Value) -> int | None:
 
 
 def value_after(operation: Operation, before: Value) -> Value:
-    """Execute an operation on one key. Raises: Impossible."""
-    known, output = operation.status == "ok", operation.output
+    """Execute an operation on one key, and return the key's new value.
+
+    Raises:
+        Impossible: The operation cannot have its outcome on the value `before`.
+    """
+    known = operation.status == "ok"
+    output = operation.output
     possible = True
     after: Value = before
     match operation.kind:
@@ -94,7 +99,8 @@ def value_after(operation: Operation, before: Value) -> Value:
             if known and output is False:
                 possible = before is ANY or not fits
             else:
-                possible, after = fits, operation.value
+                possible = fits
+                after = operation.value
         case "append":
             after = _appended(operation, before)
         case "increment":
@@ -105,22 +111,31 @@ def value_after(operation: Operation, before: Value) -> Value:
 
 
 def _appended(operation: Operation, before: Value) -> Value:
-    data, output = operation.value or "", operation.output if operation.status == "ok" else None
+    """Execute an append for `value_after`."""
+    data = operation.value or ""
+    after = before
+    if not isinstance(before, Special):
+        after = (before or "") + data
+    output = operation.output
+    if operation.status != "ok" or output is None:
+        return after
     assert not isinstance(output, bool)
-    after = before if isinstance(before, Special) else (before or "") + data
-    if output is not None and output != after and not (before is ANY and output.endswith(data)):
-        raise Impossible
-    return after if output is None else output
+    if output == after or (before is ANY and output.endswith(data)):
+        return output
+    raise Impossible
 
 
 def _incremented(operation: Operation, before: Value) -> Value:
+    """Execute an increment for `value_after`."""
     assert operation.value is not None
-    output = str(operation.output) if operation.status == "ok" else None
+    known = operation.status == "ok"
     if before is ANY:
-        return ANY if output is None else output
+        return str(operation.output) if known else ANY
     number = number_of(before)
-    after = None if number is None else str(number + int(operation.value))
-    if after is None or output not in (None, after):
+    if number is None:
+        raise Impossible
+    after = str(number + int(operation.value))
+    if known and str(operation.output) != after:
         raise Impossible
     return after
 
@@ -176,13 +191,18 @@ class Step:
         self._look(self.operation, self._place)
 
     def run(self, values: Values) -> Values:
-        """Execute the step. Raises: Impossible."""
+        """Execute the step, and return the new values of all keys.
+
+        Raises:
+            Impossible: The step cannot have its outcome on these values.
+        """
         at = self._place
         return (*values[:at], value_after(self.operation, values[at]), *values[at + 1 :])
 
     def _look(self, operation: Operation, at: int) -> None:
         """Record the values that the operation reads and writes."""
-        known, output = operation.status == "ok", operation.output
+        known = operation.status == "ok"
+        output = operation.output
         match operation.kind:
             case "get" if known:
                 assert not isinstance(output, bool)
@@ -195,8 +215,10 @@ class Step:
                 if output is not False:
                     self.writes.append((at, None))
             case "cas":
-                self.looks.append(Look(at, operation.expect, NOT if known and output is False else EXACTLY))
-                if not (known and output is False):
+                if known and output is False:
+                    self.looks.append(Look(at, operation.expect, NOT))
+                else:
+                    self.looks.append(Look(at, operation.expect, EXACTLY))
                     self.writes.append((at, operation.value))
             case "append" | "increment":
                 if known and isinstance(output, str):
@@ -227,24 +249,36 @@ class TransactionStep(Step):
         super().__init__(operation, number, places)
 
     def _prepare(self, places: dict[str, int]) -> None:
-        o = self.operation
+        """Record the values that the comparisons and the possible branches read and write."""
+        operation = self.operation
         self._places = places
-        self._compare = [(places[key], key, operand) for key, operand in o.compare]
-        failed = not self.optional and not o.output
-        self.together = failed and len(o.compare) > 1
+        self._compare = [(places[key], key, operand) for key, operand in operation.compare]
+        failed = not self.optional and not operation.output
+        self.together = failed and len(operation.compare) > 1
+        needs: tuple[int, ...] = (EXACTLY,)
+        if self.optional and operation.otherwise:
+            needs = (PERHAPS, NOT)  # either result of a comparison has an effect
+        elif failed:
+            needs = (NOT,)
         for place, key, operand in self._compare:
             value = self._known(key, operand)
             if value is not ANY:
-                needs = (PERHAPS, NOT) if self.optional and o.otherwise else (NOT,) if failed else (EXACTLY,)
                 self.looks += [Look(place, value, need) for need in needs]
-        self._size = None if self.optional or o.key_range is None else o.key_range.size
+        self._size: int | None = None  # the number of existing keys, as a count or delete_prefix reported it
+        if not self.optional and operation.key_range is not None:
+            self._size = operation.key_range.size
         if self._size is not None:
             self.together = True
-            self.looks += [Look(place, None, need) for place in sorted(self.keys) for need in (PERHAPS, NOT)]
-        for branch in (o.then, o.otherwise) if self.optional else (o.applied,):
-            self._look_at_parts(branch)
+            for place in sorted(self.keys):
+                self.looks += [Look(place, None, PERHAPS), Look(place, None, NOT)]
+        if self.optional:
+            self._look_at_parts(operation.then)
+            self._look_at_parts(operation.otherwise)
+        else:
+            self._look_at_parts(operation.applied)
 
     def _look_at_parts(self, parts: Iterable[Operation]) -> None:
+        """Record what a branch reads and writes. After its write of a key, only a put has a clear effect there."""
         done: set[int] = set()
         for part in parts:
             place = self._places[part.key]
@@ -256,22 +290,24 @@ class TransactionStep(Step):
                 done.add(place)
 
     def run(self, values: Values) -> Values:
-        o = self.operation
+        operation = self.operation
         before = list(values)
         held = [self._holds(before[place], key, operand) for place, key, operand in self._compare]
         if self.optional:
             return self._run_either(before, held)
-        if False in held if o.output else all(held):
+        if operation.output and False in held:
+            raise Impossible
+        if not operation.output and all(held):
             raise Impossible
         if self._size is not None:
             counted = [before[place] for place in self.keys if before[place] is not None]
             if not len(counted) - counted.count(ANY) <= self._size <= len(counted):
                 raise Impossible
-        if o.output:
+        if operation.output:
             for place, key, operand in self._compare:
                 if before[place] is ANY:
                     before[place] = self._known(key, operand)
-        return self._apply(o.applied, before)
+        return self._apply(operation.applied, before)
 
     def _run_either(self, before: list[Value], held: Sequence[bool | None]) -> Values:
         """Execute an unknown transaction: take the branch that the comparisons select; if undecidable, write ANY."""
@@ -293,14 +329,20 @@ class TransactionStep(Step):
         """Return the value to compare with; ANY if no response reported a value for that revision."""
         if not isinstance(operand, int):
             return operand
-        return self._revisions.get((key, operand), ANY) if operand else None
+        if operand == 0:  # revision 0 means that the key is absent
+            return None
+        return self._revisions.get((key, operand), ANY)
 
     def _holds(self, value: Value, key: str, operand: str | int | None) -> bool | None:
         """Evaluate a comparison; None if the result is unknown."""
         wanted = self._known(key, operand)
         if value is ANY or wanted is ANY:
             return None
-        return False if value != wanted else None if isinstance(operand, int) and operand else True
+        if value != wanted:
+            return False
+        if isinstance(operand, int) and operand != 0:
+            return None  # the same value may have been written again, with another revision
+        return True
 
 
 Revisions = dict[tuple[str, int], str]
@@ -345,9 +387,8 @@ class Component:
         self.groups = self._group()
         self.wanted = [LastLooks() for _ in self.keys]  # indexed by place, like all that follow
         self.avoided = [LastLooks() for _ in self.keys]
-        self.needed: list[dict[Value, int]] = [
-            {} for _ in self.keys
-        ]  # value -> last call of an operation that needs exactly it
+        # value -> last call of an operation that needs exactly it
+        self.needed: list[dict[Value, int]] = [{} for _ in self.keys]
         self.compared = [-1] * len(self.keys)  # last return of a transaction that reads several keys jointly
         self.changes: list[list[tuple[Step, Operation]]] = [[] for _ in self.keys]
         self.makers: list[dict[Value, list[Step]]] = [{} for _ in self.keys]  # value -> the steps that may write it
@@ -371,12 +412,12 @@ class Component:
             step = self.steps[number]
             if returns:
                 step.returned = len(events)
+                events.append((step, True))
+            elif step.optional:
+                step.called = len(events) - 1  # between two events: called once the earlier ones have happened
             else:
-                step.called = (
-                    len(events) - step.optional
-                )  # between two events: called once the earlier ones have happened
-            if returns or not step.optional:
-                events.append((step, returns))
+                step.called = len(events)
+                events.append((step, False))
         return events
 
     def _group(self) -> list[list[Step]]:
@@ -389,8 +430,12 @@ class Component:
         return list(groups.values())
 
     def _note(self, step: Step) -> None:
+        """Add a step's reads and writes to the indexes by key."""
         for place, value, need in step.looks:
-            (self.avoided if need == NOT else self.wanted)[place].add(value, step.returned)
+            if need == NOT:
+                self.avoided[place].add(value, step.returned)
+            else:
+                self.wanted[place].add(value, step.returned)
             if need == EXACTLY and not step.optional:
                 self.needed[place][value] = max(self.needed[place].get(value, -1), step.called)
         for place, change in step.changes:
@@ -402,8 +447,9 @@ class Component:
         for place in step.unclear:
             self.wanted[place].add(None, step.returned)
             self.wanted[place].odd = self.avoided[place].odd = True
-        for place in step.keys if step.together else ():
-            self.compared[place] = max(self.compared[place], step.returned)
+        if step.together:
+            for place in step.keys:
+                self.compared[place] = max(self.compared[place], step.returned)
 
     def _open_odd_numbers(self, operations: Iterable[Operation]) -> None:
         """Widen what increments read if values like "007" can occur, which count as 7 but differ from "7"."""
@@ -460,9 +506,12 @@ class LastLooks:
         return known
 
     def _following(self, value: Value) -> Iterable[Value]:
+        """Return the values that are read, and that unknown changes can still turn `value` into."""
         if value is ANY:
             return self._last
-        return () if "increment" in self.changes or value is OTHER else self._beginning_with(value or "")
+        if "increment" in self.changes or value is OTHER:
+            return ()
+        return self._beginning_with(value or "")
 
     def _beginning_with(self, beginning: str) -> Iterator[str]:
         if not self._texts:
@@ -515,7 +564,8 @@ class JointSearch:
         self._look_ahead = look_ahead
         self._deadline = deadline
         self._component = component = Component(operations)
-        self._steps, self._events = component.steps, component.events
+        self._steps = component.steps
+        self._events = component.events
         self._visited: dict[tuple[int, Values], list[Configuration]] = {}
         self._queue: list[tuple[int, int, Configuration]] = []
         self._stuck: list[Configuration] = []
@@ -523,12 +573,15 @@ class JointSearch:
     def run(self, *, from_start: bool = True, thrift: int = THRIFT, patience: int = NEVER) -> SearchResult:
         """Search from absent keys or, without `from_start`, from arbitrary values. See `linearize.Search.run`.
 
-        Raises: OutOfTime.
+        Raises:
+            OutOfTime: The deadline has passed, or `patience` is used up.
         """
         first: Value = None if from_start else ANY
-        self._visited, self._queue, self._stuck = {}, [], []
+        self._visited = {}
+        self._queue = []
+        self._stuck = []
         root = Configuration(0, (first,) * len(self._component.keys), frozenset(), frozenset(), frozenset(), None)
-        pops = last = furthest = pushed = 0
+        pops = pops_at_progress = furthest = pushed = 0
         following = [root]
         while following or self._queue:
             for at in following:
@@ -538,23 +591,30 @@ class JointSearch:
             if not self._queue:
                 break
             pops += 1
-            if pops - last > patience or (pops % _CLOCK_EVERY == 0 and time.monotonic() > self._deadline):
-                raise OutOfTime([self._events[self._stuck[0].position][0].operation] if self._stuck else [])
+            if pops - pops_at_progress > patience or (pops % _CLOCK_EVERY == 0 and time.monotonic() > self._deadline):
+                raise OutOfTime([self._stuck_operation()] if self._stuck else [])
             at = self._advance(heappop(self._queue)[2])
             if at.position == len(self._events):
                 order = self._order(at.path)
                 self._check(order, root.values)
                 return SearchResult(True, order)
             if at.position > furthest:
-                furthest, last = at.position, pops
+                furthest = at.position
+                pops_at_progress = pops
             self._remember_stuck(at)
             if not self._dominated(at) and not self._hopeless(at):
                 following = self._moves(at)
         self._stuck.sort(key=lambda at: (len(at.must), len(at.used)))
         orders = tuple(self._order(at.path) for at in self._stuck)
-        return SearchResult(False, orders[0], self._events[self._stuck[0].position][0].operation, orders)
+        return SearchResult(False, orders[0], self._stuck_operation(), orders)
+
+    def _stuck_operation(self) -> Operation:
+        """Return the operation at whose return the search has come furthest."""
+        step, _ = self._events[self._stuck[0].position]
+        return step.operation
 
     def _remember_stuck(self, at: Configuration) -> None:
+        """Keep some of the configurations that have come furthest, to explain a failure."""
         if not self._stuck or at.position > self._stuck[0].position:
             self._stuck = [at]
         elif at.position == self._stuck[0].position and len(self._stuck) < _STUCK_KEPT:
@@ -564,7 +624,8 @@ class JointSearch:
     def _advance(self, at: Configuration) -> Configuration:
         """Advance to the next return of an operation that must or may take effect first, or to the end."""
         position, values, must, may, used, path = at
-        events, end = self._events, len(self._events)
+        events = self._events
+        end = len(events)
         while position < end:
             step, returns = events[position]
             if returns and step.number in may:
@@ -585,7 +646,11 @@ class JointSearch:
         return Configuration(position, self._component.blurred(values, position), must, may, used, path)
 
     def _take(self, at: Configuration, step: Step) -> Configuration:
-        """Let `step` take effect, and apply rules 1 and 2. Raises: Impossible."""
+        """Let `step` take effect, and apply rules 1 and 2.
+
+        Raises:
+            Impossible: The step cannot have its outcome in this configuration.
+        """
         position, before, must, may, used, path = at
         values = step.run(before)
         if step.optional:
@@ -593,10 +658,11 @@ class JointSearch:
         else:
             must -= {step.number}
             may -= {step.number}
-        for number in () if step.together else sorted(must):
-            if self._steps[number].blind and self._is_buried(self._steps[number], before, step, values):
-                must -= {number}
-                path = (path, ~number)
+        if not step.together:
+            for number in sorted(must):
+                if self._steps[number].blind and self._is_buried(self._steps[number], before, step, values):
+                    must -= {number}
+                    path = (path, ~number)
         path = (path, step.number)
         for number in sorted(must):
             other = self._steps[number]
@@ -606,8 +672,11 @@ class JointSearch:
                 continue
             if unchanged:
                 must -= {number}
-                may = may - {number} if other.keeps else may
-                path = (path, number if other.keeps else ~number)
+                if other.keeps:
+                    may -= {number}
+                    path = (path, number)
+                else:
+                    path = (path, ~number)  # it may still take effect later instead
         return Configuration(position, values, must, may, used, path)
 
     @staticmethod
@@ -658,7 +727,7 @@ class JointSearch:
         return True
 
     def _next(self, group: list[Step], at: Configuration) -> Step | None:
-        """Apply rule 5."""
+        """Return the first unused step of a group of equal unknown operations, if it has been called (rule 5)."""
         for step in group:
             if step.called >= at.position:
                 return None
@@ -668,8 +737,9 @@ class JointSearch:
 
     @staticmethod
     def _connected(returning: Step, candidates: list[Step]) -> list[Step]:
-        """Apply rule 3."""
-        keys, size = returning.keys, 0
+        """Return the candidates that share keys with the returning step, directly or through others (rule 3)."""
+        keys = returning.keys
+        size = 0
         while size != len(keys):
             size = len(keys)
             for step in candidates:
@@ -686,12 +756,16 @@ class JointSearch:
         return not (step.blind or step.optional) or self._is_worth(at, enumerate(after.values))
 
     def _is_worth(self, at: Configuration, written: Iterable[tuple[int, Value]]) -> bool:
-        worth, values, position = self._component.is_worth, at.values, at.position
-        return any(value != values[place] and worth(place, value, values[place], position) for place, value in written)
+        """Return whether any of the written values can matter to an operation (rule 4)."""
+        for place, value in written:
+            before = at.values[place]
+            if value != before and self._component.is_worth(place, value, before, at.position):
+                return True
+        return False
 
     # -- giving up ----------------------------------------------------------------------------------------------------
     def _dominated(self, at: Configuration) -> bool:
-        """Apply rule 6."""
+        """Return whether a visited configuration is at least as good (rule 6). If none is, remember this one."""
         visited = self._visited.setdefault((at.position, at.values), [])
         if any(o.must <= at.must and o.may >= at.may and o.used <= at.used for o in visited):
             return True
@@ -699,14 +773,15 @@ class JointSearch:
         return False
 
     def _hopeless(self, at: Configuration) -> bool:
-        """Apply rule 7 to the running operations."""
+        """Return whether a running operation needs a value that can no longer be written (rule 7)."""
         if not self._look_ahead:
             return False
-        return any(
-            need == EXACTLY and at.values[place] not in (ANY, value) and not self._may_come(place, value, at)
-            for number in at.must
-            for place, value, need in self._steps[number].looks
-        )
+        for number in at.must:
+            for place, value, need in self._steps[number].looks:
+                is_missing = need == EXACTLY and at.values[place] not in (ANY, value)
+                if is_missing and not self._may_come(place, value, at):
+                    return True
+        return False
 
     def _is_lost(self, before: Values, at: Configuration) -> bool:
         """Apply rule 7 to operations not yet called: whether a value that they need was overwritten for good."""
@@ -756,6 +831,10 @@ class JointSearch:
         return order
 
     def _check(self, order: Sequence[Operation], values: Values) -> None:
-        """Replay an order from the start. Raises: Impossible, if it does not explain every response, which is a bug."""
+        """Replay an order from the start.
+
+        Raises:
+            Impossible: If it does not explain every response, which is a bug.
+        """
         for operation in order:
             values = self._component.new_step(operation, 0).run(values)

@@ -134,11 +134,14 @@ class Search:
         self._pushed = 0
 
     def run(self, *, from_start: bool = True, thrift: int = THRIFT, patience: int = NEVER) -> SearchResult:
-        """Search from the absent key or, without `from_start`, from every state. Raises: OutOfTime.
+        """Search from the absent key or, without `from_start`, from every state.
 
         Args:
             thrift: the penalty, in events, for each unknown operation used when choosing the next configuration.
             patience: raise OutOfTime after this many moves without progress; a second allows about 20,000.
+
+        Raises:
+            OutOfTime: The deadline has passed, or `patience` is used up.
         """
         self._learned = Learned(self._timeline, self._moves)
         self._queue, self._stuck, self._thrift = [], [], thrift
@@ -342,7 +345,11 @@ class Search:
 
 
 def find_order(operations: Sequence[Operation], *, deadline: float = float("inf")) -> SearchResult:
-    """Search for an order of the operations of one key, which is absent at first. Raises: OutOfTime."""
+    """Search for an order of the operations of one key, which is absent at first.
+
+    Raises:
+        OutOfTime: The deadline has passed.
+    """
     return Search(operations, deadline).run()
 
 

@@ -22,31 +22,39 @@ def key_list(keys: Sequence[str]) -> str:
     ("'a', 'b'", "'h' and 2 more")
     """
     text = ", ".join(map(repr, keys[:KEYS_SHOWN]))
-    return text + (f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else "")
+    if len(keys) > KEYS_SHOWN:
+        text += f" and {len(keys) - KEYS_SHOWN} more"
+    return text
 
 
 def window_lines(window: Window) -> list[str]:
     """Return a heading, a picture, a table with the longest valid order, and the reason why that order ends."""
-    count = len(window.operations)
-    lines = [
-        f"{'Key' if len(window.keys) == 1 else 'Keys'} {key_list(window.keys)}: no order explains "
-        f"{'this operation' if count == 1 else f'these {count} operations'}."
-    ]
+    lines = [_heading(window)]
     picture = draw_lanes(window)
     if max(map(len, picture)) <= PICTURE_COLUMNS_MAX:
         lines += ["", *picture]
-    shown = sorted([*window.operations, *window.maybe], key=lambda o: o.call)
+    lines += ["", *_table(window), "", *explanation(window)]
+    return [escape(line) for line in lines]
+
+
+def _heading(window: Window) -> str:
+    noun = "Key" if len(window.keys) == 1 else "Keys"
+    count = len(window.operations)
+    operations = "this operation" if count == 1 else f"these {count} operations"
+    return f"{noun} {key_list(window.keys)}: no order explains {operations}."
+
+
+def _table(window: Window) -> list[str]:
+    """List the operations by call time, each with its position in the longest valid order."""
+    shown = sorted([*window.operations, *window.maybe], key=lambda operation: operation.call)
     begin = shown[0].call
-    position_by_line = {operation.line: number for number, operation in enumerate(window.order, 1)}
-    rows = [
-        [
-            "✗" if operation.line == window.stuck.line else str(position_by_line.get(operation.line, "")),
-            str(operation.line),
-            str(operation.client),
-            span_text(operation, begin),
-            window.describe(operation) + ("   (may have taken effect)" if operation.status != "ok" else ""),
-        ]
-        for operation in shown
-    ]
-    lines += ["", *plain_table(["ORDER", "LINE", "CLIENT", "TIME", "OPERATION"], rows), ""]
-    return [escape(line) for line in (*lines, *explanation(window))]
+    mark_by_line = {operation.line: str(number) for number, operation in enumerate(window.order, 1)}
+    mark_by_line[window.stuck.line] = "✗"
+    rows = []
+    for operation in shown:
+        description = window.describe(operation)
+        if operation.status != "ok":
+            description += "   (may have taken effect)"
+        mark = mark_by_line.get(operation.line, "")
+        rows.append([mark, str(operation.line), str(operation.client), span_text(operation, begin), description])
+    return plain_table(["ORDER", "LINE", "CLIENT", "TIME", "OPERATION"], rows)

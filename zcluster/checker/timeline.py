@@ -22,7 +22,8 @@ appending to one gives one again. So states are few, and a long value is an offs
 operation with an outcome gets a *place*, a bit that no other has while it runs, so that sets of running operations are
 small numbers; an unknown one, which may take effect for ever, gets a bit of its own in another set of numbers.
 
-A timeline is built once and never changed. `linearize` decides which operation takes effect when.
+A timeline is built once and never changed. `linearize` decides which operation takes effect when. The numbered
+rules that are cited here are in its docstring.
 """
 
 from __future__ import annotations
@@ -70,11 +71,12 @@ class States:
         if first == len(self._texts):
             return OTHER
         text = self._texts[first]
-        if not (text.startswith(value) if self._prefixes else text == value):
-            return OTHER
-        return self._at((first, len(value)))
+        if text == value or (self._prefixes and text.startswith(value)):
+            return self._at((first, len(value)))
+        return OTHER
 
     def _at(self, place: tuple[int, int]) -> State:
+        """Return the state for (number of a mentioned text, length of its prefix), creating it if it is new."""
         state = self._states.get(place)
         if state is None:
             state = self._states[place] = len(self._places)
@@ -108,8 +110,7 @@ class States:
             return self.of(data)
         first, length = self._places[state]
         # Texts with a common prefix are adjacent. So if the first of them continues with `data`, it is also the first
-        # with
-        # the longer prefix. Otherwise search for that one.
+        # with the longer prefix. Otherwise search for that one.
         if self._texts[first].startswith(data, length):
             return self._at((first, length + len(data)))
         return self.of(self._texts[first][:length] + data)
@@ -121,12 +122,16 @@ class States:
         if not text.endswith(data, 0, length) or len(data) > length:
             return []
         before = [self.of(text[: length - len(data)])]
-        return [ABSENT, *before] if len(data) == length else before
+        if len(data) == length:
+            return [ABSENT, *before]
+        return before
 
     def ending(self, state: State, length: int) -> str | None:
         """Return the last characters of a state's value; None if it is shorter, or the state is ABSENT or OTHER."""
         first, size = self._places[state]
-        return self._texts[first][size - length : size] if first >= 0 and length <= size else None
+        if first < 0 or length > size:
+            return None
+        return self._texts[first][size - length : size]
 
     def rest(self, state: State, longer: State) -> str | None:
         """Return the text to append to `state` to get `longer`, or None if there is none."""
@@ -160,7 +165,9 @@ class Latest:
         known = self._known.get(state)
         if known is None:
             low, high = self._states.beginning_with(state)
-            first, last = -(-low // self._BLOCK), high // self._BLOCK
+            # The blocks from `first` up to `last` lie wholly in the range, and their maxima are precomputed.
+            first = (low + self._BLOCK - 1) // self._BLOCK
+            last = high // self._BLOCK
             if first < last:
                 ends = self._moments[low : first * self._BLOCK] + self._moments[last * self._BLOCK : high]
                 known = max(ends + self._blocks[first:last])
@@ -174,9 +181,13 @@ class Latest:
 class Step:
     """An operation in terms of states.
 
-    `called` and `returned` are positions in the key's list of events. `bit` represents the step in sets of operations.
-    It
-    is unique among concurrent operations, and permanently unique for an optional one.
+    Attributes:
+        need, argument: The kind of its precondition, and the state that this refers to.
+        effect, result, data: The kind of its effect, and the state that it sets or the text that it appends.
+        optional: Whether its outcome is unknown, so that it may never take effect.
+        called, returned: Positions in the key's list of events.
+        bit: Represents the step in sets of operations. It is unique among concurrent operations, and permanently unique
+            for an optional one.
     """
 
     operation: Operation
@@ -206,7 +217,9 @@ class Step:
         """Return the state after the operation."""
         if self.effect == KEEP:
             return state
-        return self.result if self.effect == SET else states.append(state, self.data)
+        if self.effect == SET:
+            return self.result
+        return states.append(state, self.data)
 
 
 def mentioned_by(operation: Operation) -> str | None:
@@ -219,8 +232,11 @@ def mentioned_by(operation: Operation) -> str | None:
         return operation.output
     if operation.kind == "append" and isinstance(operation.output, str):
         data = operation.value or ""
-        return operation.output[: -len(data) or None] if operation.output.endswith(data) else None
-    return before_increment(operation) if operation.kind == "increment" else None
+        if operation.output.endswith(data):
+            return operation.output.removesuffix(data)
+    if operation.kind == "increment":
+        return before_increment(operation)
+    return None
 
 
 def before_increment(operation: Operation) -> str:
@@ -240,26 +256,36 @@ def make_step(operation: Operation, number: int, states: States) -> Step | None:
     if operation.status == "fail":
         return None
     known = operation.status == "ok"
-    need, argument, effect, result, data = NOTHING, ABSENT, KEEP, ABSENT, ""
-    value, output = operation.value, operation.output if known else None
+    value = operation.value
+    output = operation.output if known else None
+    need = NOTHING
+    argument = ABSENT
+    effect = KEEP
+    result = ABSENT
+    data = ""
     match operation.kind:
         case "get":
             assert not isinstance(output, bool)
-            need, argument = EXACTLY, states.of(output)
+            need = EXACTLY
+            argument = states.of(output)
         case "put":
-            effect, result = SET, states.of(value)
+            effect = SET
+            result = states.of(value)
         case "delete":
             effect = SET
             if known and output is True:
                 need = NOT
             elif known and output is False:
-                need, effect = EXACTLY, KEEP
+                need = EXACTLY
+                effect = KEEP
         case "cas":
-            need, argument = EXACTLY, states.of(operation.expect)
+            need = EXACTLY
+            argument = states.of(operation.expect)
             if known and output is False:
                 need = NOT
             elif operation.expect != value:
-                effect, result = SET, states.of(value)
+                effect = SET
+                result = states.of(value)
         case "append":
             data = value or ""
             if isinstance(output, str):
@@ -269,9 +295,11 @@ def make_step(operation: Operation, number: int, states: States) -> Step | None:
         case "increment":
             assert isinstance(output, str), "`verdict.new_search` takes another search for these"
             before = before_increment(operation)
-            need, argument = AT_FIRST if before == "0" else EXACTLY, states.of(before)
+            need = AT_FIRST if before == "0" else EXACTLY
+            argument = states.of(before)
             if need == AT_FIRST or output != before:
-                effect, result = SET, states.of(output)
+                effect = SET
+                result = states.of(output)
     if not known and effect == KEEP:
         return None
     return Step(operation, number, need, argument, effect, result, data, not known)
@@ -321,7 +349,9 @@ class Group:
     def next(self, used: int, position: int) -> Step | None:
         """Return the first unused operation, if it has been called."""
         index = (used & self.mask).bit_count()
-        return self.steps[index] if index < len(self.steps) and self.calls[index] < position else None
+        if index < len(self.steps) and self.calls[index] < position:
+            return self.steps[index]
+        return None
 
     def left(self, used: int, position: int) -> int:
         """Return the number of operations that have been called and are unused."""
@@ -367,7 +397,11 @@ class Timeline:
     def __init__(self, operations: Sequence[Operation]) -> None:
         alive = [operation for operation in operations if operation.status != "fail"]
         self.prefixes = any(extends_unseen(operation) for operation in alive)
-        mentions = [(operation, text) for operation in alive if (text := mentioned_by(operation)) is not None]
+        mentions = []
+        for operation in alive:
+            text = mentioned_by(operation)
+            if text is not None:
+                mentions.append((operation, text))
         self._mentioned = sorted({text for _, text in mentions})
         self.states = States(self._mentioned, prefixes=self.prefixes)
         made = (make_step(operation, number, self.states) for number, operation in enumerate(operations))
@@ -409,14 +443,15 @@ class Timeline:
                 events.append((step, True))
             elif step.optional:
                 # A position between two events: it counts as called once everything before it has happened.
-                step.called, step.returned = len(events) - 1, NEVER
+                step.called = len(events) - 1
+                step.returned = NEVER
             else:
                 step.called = len(events)
                 events.append((step, False))
         return events
 
     def _assign_places(self) -> list[int]:
-        """Give each operation with an outcome its place. Returns: `active`."""
+        """Give each operation with an outcome its place, and return the list `active`."""
         self._place_called: list[list[int]] = []  # place -> positions of the calls of its operations
         self._place_steps: list[list[Step]] = []
         free: list[int] = []
@@ -442,7 +477,8 @@ class Timeline:
     def _find_mentions(self, mentions: Sequence[tuple[Operation, str]]) -> tuple[Latest, Latest]:
         """Find the last mention of each state: by the calls of operations, and by their returns."""
         steps = {id(step.operation): step for step in self.steps.values()}
-        called, returned = dict.fromkeys(self._mentioned, -1), dict.fromkeys(self._mentioned, -1)
+        called = dict.fromkeys(self._mentioned, -1)
+        returned = dict.fromkeys(self._mentioned, -1)
         for operation, text in mentions:
             step = steps.get(id(operation))
             if step is not None:
@@ -453,7 +489,10 @@ class Timeline:
     def _find_dead(self) -> tuple[list[int], list[int]]:
         """Find the unknown puts and appends that, from some position on, can only produce unmentioned values.
 
-        These dead operations are interchangeable (rule 4). Returns: ([position], [the set from that position on]).
+        These dead operations are interchangeable (rule 4 of `linearize`).
+
+        Returns:
+            The ascending positions at which an operation dies, and for each the set of operations dead from there on.
         """
         ends: list[tuple[int, int]] = []
         texts = {text: self._last_return.of(self.states.of(text)) for text in self._mentioned}
@@ -465,7 +504,8 @@ class Timeline:
             else:
                 ends.append((max((at for text, at in texts.items() if step.data in text), default=-1), step.bit))
         ends.sort()
-        masks, mask = [], 0
+        masks = []
+        mask = 0
         for _, bit in ends:
             mask |= bit
             masks.append(mask)
@@ -473,11 +513,11 @@ class Timeline:
 
     # -- questions ----------------------------------------------------------------------------------------------------
     def dead(self, position: int) -> int:
-        """Return the unknown operations that are interchangeable at a position, since their values are not
-        mentioned.
-        """
+        """Return the set of unknown operations whose values are no longer mentioned at a position."""
         index = bisect_right(self._dead_from, position - 1)
-        return self._dead_masks[index - 1] if index else 0
+        if index == 0:
+            return 0
+        return self._dead_masks[index - 1]
 
     def running(self, mask: int, position: int) -> Iterator[Step]:
         """Return the operations that occupy a set of places at a position."""

@@ -76,9 +76,8 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
         return _contradicted(operations, groups, contradiction, time.monotonic() - began)
     failed: dict[tuple[str, ...], SearchResult] = {}
     undecided: set[str] = set()
-    for keys, group in sorted(
-        groups.items(), key=lambda item: len(item[1])
-    ):  # a large group must not starve the small ones
+    smallest_first = sorted(groups.items(), key=lambda item: len(item[1]))  # a large group must not starve small ones
+    for keys, group in smallest_first:
         try:
             searched = _decide(group, deadline)
         except OutOfTime:
@@ -90,23 +89,36 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     if failed and explain:
         keys = min(failed, key=lambda k: returned(failed[k].stuck))
         window = find_window(groups[keys], failed[keys], time.monotonic() + min(max(timeout_s, 1.0), SHRINK_S_MAX))
+    result: Result = "linearizable"
+    if failed:
+        result = "not_linearizable"
+    elif undecided:
+        result = "undecided"
+    failed_keys: list[str] = []
+    undecided_keys: list[str] = []
+    for keys in groups:
+        if keys in failed:
+            failed_keys += keys
+        undecided_keys += [key for key in keys if key in undecided]
     return Verdict(
-        "not_linearizable" if failed else "undecided" if undecided else "linearizable",
-        len(operations),
-        len({operation.client for operation in operations}),
-        sum(map(len, groups)),
-        time.monotonic() - began,
-        [key for keys in groups if keys in failed for key in keys],
-        [key for keys in groups for key in keys if key in undecided],
-        window,
+        result=result,
+        operations=len(operations),
+        clients=len({operation.client for operation in operations}),
+        keys=sum(map(len, groups)),
+        seconds=time.monotonic() - began,
+        failed_keys=failed_keys,
+        undecided_keys=undecided_keys,
+        window=window,
     )
 
 
 def _contradicted(
     operations: Sequence[Operation], groups: Iterable[tuple[str, ...]], contradiction: Contradiction, seconds: float
 ) -> Verdict:
+    """Return the verdict for a history whose revisions contradict each other, which needs no search."""
     window = _window_of(contradiction)
-    clients, keys = len({operation.client for operation in operations}), sum(map(len, groups))
+    clients = len({operation.client for operation in operations})
+    keys = sum(map(len, groups))
     return Verdict("not_linearizable", len(operations), clients, keys, seconds, [*window.keys], [], window)
 
 
@@ -138,15 +150,19 @@ def _is_plain(operation: Operation) -> bool:
 
 
 def _decide(operations: Sequence[Operation], deadline: float) -> SearchResult:
-    """Alternate between searching all operations and searching small parts for a contradiction. Raises: OutOfTime.
+    """Alternate between searching all operations and searching small parts for a contradiction.
 
     To refute a history, the full search must exhaust every order from the start. A few operations usually prove the
     violation, and they usually lie near the furthest point that the search reached.
+
+    Raises:
+        OutOfTime: The deadline has passed.
     """
     search = new_search(operations, deadline)
+    first_patience = WHOLE_PATIENCE if isinstance(search, Search) else JOINT_PATIENCE
     parts: Iterator[Part] | None = None
     for turn in count():
-        patience = (WHOLE_PATIENCE if isinstance(search, Search) else JOINT_PATIENCE) * 2**turn
+        patience = first_patience * 2**turn
         try:
             return search.run(thrift=THRIFTS[turn % len(THRIFTS)], patience=patience)
         except OutOfTime as stopped:
@@ -221,6 +237,7 @@ class Window:
 
 
 def returned(operation: Operation | None) -> int:
+    """Return the time of an operation's response, which it must have."""
     assert operation is not None and operation.returned is not None
     return operation.returned
 
@@ -229,33 +246,39 @@ def forget(operation: Operation) -> Operation | None:
     """Return the operation as an unknown one, without its outcome; or None if it is read-only."""
     if operation.kind == "transact":
         return _forget_transaction(operation)
-    same = operation.kind == "cas" and operation.expect == operation.value
-    unchanging = (
-        same
-        or operation.kind == "get"
-        or (operation.status == "ok" and operation.output is False and operation.kind in ("cas", "delete"))
-    )
-    return None if unchanging else replace(operation, status="unknown", output=None)
+    if operation.kind == "get":
+        return None
+    if operation.kind == "cas" and operation.expect == operation.value:
+        return None
+    if operation.kind in ("cas", "delete") and operation.status == "ok" and operation.output is False:
+        return None
+    return _as_unknown(operation)
+
+
+def _as_unknown(operation: Operation) -> Operation:
+    return replace(operation, status="unknown", output=None)
 
 
 def _forget_transaction(operation: Operation) -> Operation | None:
     if operation.status == "ok" and all(part.kind == "get" for part in operation.applied):
         return None
-    then, otherwise = (
-        tuple(replace(part, status="unknown", output=None) for part in branch)
-        for branch in (operation.then, operation.otherwise)
-    )
+    then = tuple(map(_as_unknown, operation.then))
+    otherwise = tuple(map(_as_unknown, operation.otherwise))
     return replace(operation, status="unknown", output=None, then=then, otherwise=otherwise)
 
 
 def forget_all(operations: Sequence[Operation]) -> list[Operation]:
-    return [forgotten for operation in operations if (forgotten := forget(operation)) is not None]
+    return [forgotten for forgotten in map(forget, operations) if forgotten is not None]
 
 
 def any_order(
     part: Part, from_start: bool, deadline: float, *, look_ahead: bool = True, patience: int = NEVER
 ) -> SearchResult:
-    """Search a part of a history for an order; see `Search`. Raises: OutOfTime."""
+    """Search a part of a history for an order; see `Search`.
+
+    Raises:
+        OutOfTime: The deadline has passed, or `patience` is used up.
+    """
     certain, maybe = part
     search = new_search([*certain, *helpful(certain, maybe)], deadline, look_ahead=look_ahead)
     return search.run(from_start=from_start, patience=patience)
@@ -323,6 +346,7 @@ def find_window(operations: Sequence[Operation], searched: SearchResult, deadlin
 
 
 def _name(operation: Operation) -> tuple[int, int, int]:
+    """Return what identifies an operation, with or without its outcome."""
     return operation.line, operation.client, operation.call
 
 
@@ -331,8 +355,12 @@ def until(operations: Sequence[Operation], end: int) -> Part:
     certain: list[Operation] = []
     rest: list[Operation] = []
     for operation in operations:
-        if operation.call <= end:
-            (certain if operation.status == "ok" and returned(operation) <= end else rest).append(operation)
+        if operation.call > end:
+            continue
+        if operation.status == "ok" and returned(operation) <= end:
+            certain.append(operation)
+        else:
+            rest.append(operation)
     return sorted(certain, key=lambda o: o.call), forget_all(rest)
 
 
@@ -343,18 +371,26 @@ def since(part: Part, begin: int) -> Part:
     return [o for o in certain if o.call >= begin], [*maybe, *forget_all(running)]
 
 
-def _first(true: Callable[[int], bool], low: int, high: int) -> int | None:
-    """Return the smallest number from `low` to `high` that meets a monotone condition. Fastest near `low`."""
-    step, false = 1, low - 1
-    while not true(min(false + step, high)):
-        if false + step >= high:
+def _first(holds: Callable[[int], bool], low: int, high: int) -> int | None:
+    """Return the smallest number from `low` to `high` for which a monotone condition holds, or None.
+
+    This is an exponential search, so it is fastest for an answer near `low`.
+    """
+    last_false = low - 1
+    step = 1
+    while not holds(min(last_false + step, high)):
+        if last_false + step >= high:
             return None
-        false, step = false + step, 2 * step
-    upper = min(false + step, high)
-    while false + 1 < upper:
-        middle = (false + upper) // 2
-        false, upper = (false, middle) if true(middle) else (middle, upper)
-    return upper
+        last_false += step
+        step *= 2
+    first_true = min(last_false + step, high)
+    while last_false + 1 < first_true:
+        middle = (last_false + first_true) // 2
+        if holds(middle):
+            first_true = middle
+        else:
+            last_false = middle
+    return first_true
 
 
 NEAR: Final = 200
@@ -382,13 +418,19 @@ def _end(alive: Sequence[Operation], reached: int, deadline: float) -> Part:
     if index is not None:
         return since(until(alive, returns[index]), begin)
     index = _first(fails, low, len(returns) - 1)
-    return until(alive, returns[-1 if index is None else index])
+    if index is None:
+        return until(alive, returns[-1])
+    return until(alive, returns[index])
 
 
 def _cut(
     certain: list[Operation], maybe: list[Operation], deadline: float
 ) -> tuple[bool, list[Operation], list[Operation]]:
-    """Find the latest start from which no order exists. Returns: (from the start?, certain, unknown operations)."""
+    """Drop the longest beginning of a history whose rest still has no order.
+
+    Returns:
+        Whether the whole history is needed, then the certain and the unknown operations that remain.
+    """
 
     def fails(count: int) -> bool:
         kept, possible = since((certain, maybe), certain[-count].call)
@@ -406,13 +448,16 @@ def _thin(
     """Forget operations while the rest still has no order: halves first, then smaller pieces, then single ones."""
     size = max(1, len(certain) // 2)
     while True:
-        position, changed = 0, False
+        position = 0
+        changed = False
         while position < len(certain) and time.monotonic() < deadline:
             piece = certain[position : position + size]
             rest = certain[:position] + certain[position + size :]
             weaker = [*maybe, *forget_all(piece)]
             if rest and _fails((rest, weaker), from_start, deadline):
-                certain, maybe, changed = rest, weaker, True
+                certain = rest
+                maybe = weaker
+                changed = True
             else:
                 position += size
         if (size == 1 and not changed) or time.monotonic() >= deadline:
@@ -421,6 +466,7 @@ def _thin(
 
 
 def _window_of(contradiction: Contradiction) -> Window:
+    """Build the window of two operations whose revisions contradict each other."""
     operations = sorted(
         {contradiction.first.call: contradiction.first, contradiction.second.call: contradiction.second}.values(),
         key=lambda o: o.call,
@@ -430,6 +476,7 @@ def _window_of(contradiction: Contradiction) -> Window:
 
 
 def _window(certain: list[Operation], maybe: list[Operation], from_start: bool, searched: SearchResult) -> Window:
+    """Build the window from a shrunk history and the search that found no order for it."""
     assert searched.stuck is not None
     shown = [o for o in maybe if o in searched.order or _concerns(o, certain, searched.stuck)]
     keys = tuple(dict.fromkeys(key for o in (*certain, *shown, searched.stuck) for key in o.keys))
@@ -477,33 +524,43 @@ def _looks_at(operation: Operation, key: str) -> list[str | None]:
 
 
 def explanation(window: Window) -> list[str]:
-    """Explain a window in sentences: the initial state, the longest valid order, and the operation that does not
-    fit.
-    """
+    """Explain a window in sentences: its initial state, the longest valid order, and what does not fit."""
     if window.why:
         return [f"Whatever the order: {window.why}."]
-    absent = "the key is absent" if len(window.keys) == 1 else "all keys are absent"
-    first = f"At first {absent}" if window.from_start else "Whatever the value before"
+    if not window.from_start:
+        first = "Whatever the value before"
+    elif len(window.keys) == 1:
+        first = "At first the key is absent"
+    else:
+        first = "At first all keys are absent"
     stuck = window.stuck
-    possible = " or ".join(window.possible)
     lines = []
     if window.order:
         steps = ", ".join(f"{window.describe(o)} (client {o.client})" for o in window.order)
         lines.append(f"{first}, the longest order that works is: {steps}.")
     else:
         lines.append(f"{first}, nothing can be placed before it.")
-    met = "the key could only be absent" if possible == "absent" else f"the value could only be {possible}"
-    if len(window.keys) > 1:
-        met = f"there could only be {possible}"
-    if window.possible == ["any value"]:
-        met = "no operation provides that"
+    met = _possible_text(window)
     lines.append(
         f"No place is left for {window.describe(stuck)} (client {stuck.client}): it {needs(stuck)}, and {met}."
     )
-    if window.hidden:
-        noun, verb = ("operation", "makes") if window.hidden == 1 else ("operations", "make")
-        lines.append(f"{window.hidden:,} more {noun} that ran before or meanwhile {verb} no difference.")
+    if window.hidden == 1:
+        lines.append("1 more operation that ran before or meanwhile makes no difference.")
+    elif window.hidden:
+        lines.append(f"{window.hidden:,} more operations that ran before or meanwhile make no difference.")
     return lines
+
+
+def _possible_text(window: Window) -> str:
+    """Say which values the stuck operation could have seen."""
+    if window.possible == ["any value"]:
+        return "no operation provides that"
+    possible = " or ".join(window.possible)
+    if len(window.keys) > 1:
+        return f"there could only be {possible}"
+    if possible == "absent":
+        return "the key could only be absent"
+    return f"the value could only be {possible}"
 
 
 # -- operations, values and times as people read them -----------------------------------------------------------------
@@ -572,6 +629,7 @@ def _executed(operation: Operation, values: dict[str, str | _Any | None]) -> Seq
 
 
 def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None:
+    """Return a key's value after an operation on it, for display."""
     known = operation.status == "ok"
     match operation.kind:
         case "transact" | "list" | "count" | "delete_prefix":
@@ -588,11 +646,15 @@ def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None
         case "append":
             if known and isinstance(operation.output, str):
                 return operation.output
-            return ANY if isinstance(before, _Any) else (before or "") + (operation.value or "")
+            if isinstance(before, _Any):
+                return ANY
+            return (before or "") + (operation.value or "")
         case "increment":
             if known and isinstance(operation.output, str):
                 return operation.output
-            return ANY if isinstance(before, _Any) else str(int(before or "0") + int(operation.value or "0"))
+            if isinstance(before, _Any):
+                return ANY
+            return str(int(before or "0") + int(operation.value or "0"))
 
 
 def describe(operation: Operation, *, named: bool = False) -> str:
@@ -605,7 +667,10 @@ def describe(operation: Operation, *, named: bool = False) -> str:
     if operation.kind == "cas":
         text += f" {quoted(operation.expect)} → {quoted(operation.value)}"
     elif operation.kind == "increment":
-        return f"{text} by {operation.value}" + (f": {operation.output}" if operation.status == "ok" else "")
+        text += f" by {operation.value}"
+        if operation.status == "ok":
+            text += f": {operation.output}"
+        return text
     elif operation.value is not None:
         text += f" {quoted(operation.value)}"
     if operation.status != "ok" or operation.kind == "put":
@@ -620,12 +685,16 @@ def describe(operation: Operation, *, named: bool = False) -> str:
 def _describe_range(key_range: KeyRange, *, answered: bool) -> str:
     """Describe an operation on a prefix: `list "a/": a/1 = "x"`, `count "a/": 1`."""
     text = f"{key_range.kind} {quoted(key_range.prefix)}"
-    text += "" if key_range.after is None else f" after {quoted(key_range.after)}"
-    text += "" if key_range.limit is None else f" limit {key_range.limit}"
+    if key_range.after is not None:
+        text += f" after {quoted(key_range.after)}"
+    if key_range.limit is not None:
+        text += f" limit {key_range.limit}"
     if not answered:
         return text
+    if key_range.kind != "list":
+        return f"{text}: {key_range.size}"
     listed = ", ".join(f"{key} = {quoted(value)}" for key, value in key_range.pairs) or "nothing"
-    return f"{text}: {listed if key_range.kind == 'list' else key_range.size}"
+    return f"{text}: {listed}"
 
 
 def _describe_transaction(operation: Operation) -> str:
@@ -637,15 +706,20 @@ def _describe_transaction(operation: Operation) -> str:
     otherwise = ", ".join(describe(part, named=True) for part in operation.otherwise) or "nothing"
     if not compared:
         return f"together {then}"
-    if operation.status == "ok":
-        return f"if {compared}: {then}" if operation.output else f"unless {compared}: {otherwise}"
-    return f"if {compared}: {then}" + (f", else {otherwise}" if operation.otherwise else "")
+    if operation.status == "ok" and not operation.output:
+        return f"unless {compared}: {otherwise}"
+    if operation.status != "ok" and operation.otherwise:
+        return f"if {compared}: {then}, else {otherwise}"
+    return f"if {compared}: {then}"
 
 
 def _comparison_text(comparison: Comparison) -> str:
     key, value = comparison
-    value = None if value == 0 else value
-    return f"{key} has revision {value}" if isinstance(value, int) else f"{key} = {quoted(value)}"
+    if value == 0:  # revision 0 means that the key is absent
+        value = None
+    if isinstance(value, int):
+        return f"{key} has revision {value}"
+    return f"{key} = {quoted(value)}"
 
 
 def needs(operation: Operation) -> str:
@@ -655,28 +729,34 @@ def needs(operation: Operation) -> str:
     if operation.kind == "transact":
         compared = " and ".join(map(_comparison_text, operation.compare))
         told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]
-        wanted = [f"needs {compared}" if operation.output else f"needs {compared} to be false"] if compared else []
+        wanted = []
+        if compared and operation.output:
+            wanted.append(f"needs {compared}")
+        elif compared:
+            wanted.append(f"needs {compared} to be false")
         return "; ".join(wanted + told) or "must take effect"
     if operation.kind == "get":
         assert not isinstance(operation.output, bool)
         return f"needs {quoted(operation.output)}"
     if operation.kind == "cas":
-        return (
-            f"needs {quoted(operation.expect)}"
-            if operation.output
-            else (f"needs any value except {quoted(operation.expect)}")
-        )
+        if operation.output:
+            return f"needs {quoted(operation.expect)}"
+        return f"needs any value except {quoted(operation.expect)}"
     if operation.kind == "delete" and operation.output is not None:
         return "needs a value" if operation.output else "needs no value"
     if operation.kind == "append" and isinstance(operation.output, str):
         data = operation.value or ""
         if not operation.output.endswith(data):
             return f"cannot give a value that does not end with {quoted(data)}"
-        before = operation.output[: -len(data) or None]
-        return f"needs {quoted(before)}" + (" or no value" if not before else "")
+        before = operation.output.removesuffix(data)
+        if not before:
+            return f"needs {quoted(before)} or no value"
+        return f"needs {quoted(before)}"
     if operation.kind == "increment" and operation.status == "ok":
         before = before_increment(operation)
-        return f"needs {quoted(before)}" + (" or no value" if before == "0" else "")
+        if before == "0":
+            return f"needs {quoted(before)} or no value"
+        return f"needs {quoted(before)}"
     return "must take effect"
 
 
