@@ -156,7 +156,7 @@ class Store:
         self._lock = lock
 
     def close(self) -> None:
-        """Let another process have the directory; after the writer was closed."""
+        """Release the directory's lock. Call this after closing the log writer."""
         if self._lock >= 0:
             lock, self._lock = self._lock, -1
             self._disk.close(lock)
@@ -244,13 +244,16 @@ def check_identity(found: Identity, expected: Identity, directory: Path) -> None
             f"could lose committed writes; set its accept_quorum back to {found.accept_quorum}"
         )
     for name in ("cluster_id", "replica_id"):
-        theirs, ours = getattr(found, name), getattr(expected, name)
+        theirs = getattr(found, name)
+        ours = getattr(expected, name)
         if theirs != ours:
             raise WrongCluster(f"{directory}: belongs to {name.replace('_', ' ')} {theirs}, this is {ours}")
 
 
 def _quorum_text(identity: Identity) -> str:
-    return f"an accept quorum of {identity.accept_quorum}" if identity.accept_quorum else "majorities"
+    if identity.accept_quorum:
+        return f"an accept quorum of {identity.accept_quorum}"
+    return "majorities"
 
 
 def read_identity(disk: Disk, directory: Path) -> Identity:
@@ -272,7 +275,7 @@ def read_identity(disk: Disk, directory: Path) -> Identity:
 
 
 def write_identity(disk: Disk, directory: Path, identity: Identity) -> None:
-    """Temporary file, sync, rename, sync of the directory."""
+    """Write the identity file atomically and durably, by renaming a synced temporary file."""
     path = directory / IDENTITY
     temporary = directory / IDENTITY_TEMPORARY
     data = _text(identity)
@@ -288,6 +291,7 @@ def write_identity(disk: Disk, directory: Path, identity: Identity) -> None:
 
 
 def _text(identity: Identity) -> bytes:
+    """Return the exact bytes of an identity file, including its checksum."""
     members = msgspec.structs.asdict(identity)
     if not identity.accept_quorum:
         del members["accept_quorum"]  # which stores of an earlier version do not mention
@@ -299,7 +303,7 @@ def _text(identity: Identity) -> bytes:
 
 
 def make_directory(disk: Disk, directory: Path) -> None:
-    """With its missing parents, and durable: each new name is synced into the directory that holds it."""
+    """Create a directory and its missing parents, and sync each new name into the directory that holds it."""
     path = directory
     parents = [directory.parent]
     while not disk.exists(path):
@@ -311,8 +315,10 @@ def make_directory(disk: Disk, directory: Path) -> None:
 
 
 def create_store(disk: Disk, directory: Path, identity: Identity, boot_id: str, segment_bytes: int) -> None:
-    """Make an empty store, the identity last, so that a crash in between leaves something that can be made again. Does
-    nothing if there is an identity."""
+    """Create an empty store, unless the directory has an identity.
+
+    The identity is written last, so that the creation can be repeated after a crash.
+    """
     if disk.exists(directory / IDENTITY):
         return
     wal = directory / WAL
@@ -414,7 +420,7 @@ def assemble(segments: list[Segment], covered: Index, directory: Path, watermark
 
 
 def _start_at(chain: Chain, segment: Segment, watermark: SyncWatermark | None) -> None:
-    """`segment` is the newest one that may be usable: keep its valid part."""
+    """Begin the chain with the valid part of `segment`, the newest one that may be usable."""
     synced = watermark.end if watermark is not None and watermark.segment_id == segment.id else 0
     if segment.header is None or segment.scan.damaged or segment.scan.end < synced:
         chain.damage = chain.damage or segment.corrupt()
@@ -430,7 +436,7 @@ def _reaches(segment: Segment, end: int) -> bool:
 
 
 def _cut_off(chain: Chain, damage: Corrupt) -> None:
-    """The segments kept so far lie behind a gap: the log ends in front of it."""
+    """Set aside the segments kept so far, because they lie after a gap at which the log must end."""
     chain.damage = damage
     chain.lost = True
     chain.aside += [kept.segment for kept in chain.kept]
@@ -438,6 +444,7 @@ def _cut_off(chain: Chain, damage: Corrupt) -> None:
 
 
 def _missing(directory: Path, link: SegmentHeader, found: Segment | None) -> Corrupt:
+    """Return the error for a gap before the segment with the header `link`. `found` is the next older segment."""
     if found is not None and found.id == link.previous_id:
         return found.corrupt()
     if link.previous_id == 0:
@@ -446,16 +453,23 @@ def _missing(directory: Path, link: SegmentHeader, found: Segment | None) -> Cor
 
 
 def newest_state(segments: list[Segment], watermark: SyncWatermark | None) -> WalState | None:
-    """The hard state in the newest readable frame header, damaged segment or not, or that of the watermark, whichever
-    is later; None without a readable frame in the newest segment and without a watermark: a newer state may be lost."""
+    """Return the later of two hard states: the watermark's, and that of the newest segment's last readable frame.
+
+    Returns:
+        None if neither exists. The newest state may then be lost, whatever older segments say.
+    """
     frame = segments[-1].newest_frame() if segments else None
-    if frame is None or watermark is None:
-        return watermark.state if watermark is not None else frame.state if frame is not None else None
-    return later_state(frame.state, watermark.state)
+    if frame is not None and watermark is not None:
+        return later_state(frame.state, watermark.state)
+    if watermark is not None:
+        return watermark.state
+    if frame is not None:
+        return frame.state
+    return None
 
 
 class Replay:
-    """What the records of the log amount to.
+    """The state that results from applying the log's records in order.
 
     entries: by index. floor: indices up to this one are not in `entries` because a checkpoint took their place.
     highest: the highest index ever put or installed. chosen: what `entries` hold up to here never changes (Paxos).
@@ -491,7 +505,8 @@ class Replay:
         for start, end in zip(segment.scan.starts, segment.scan.ends, strict=True):
             if end > kept.end:
                 break
-            if indices := self._apply(segment.path, data, start, end, with_data=end > data_from):
+            indices = self._apply(segment.path, data, start, end, with_data=end > data_from)
+            if indices:
                 live.note_frame(start - record.FRAME_HEADER_BYTES, end, min(indices), max(indices))
         self.highest = max(self.highest, live.max_index)
         return live
@@ -520,7 +535,8 @@ class Replay:
             elif kind == record.MARK_CHOSEN:
                 self.chosen = max(self.chosen, index)
             else:
-                self.clean, self.stopped_at = True, index
+                self.clean = True
+                self.stopped_at = index  # the mark of a clean stop has its time in the place of an index
         return indices
 
     def truncate(self, after: Index) -> None:
@@ -533,14 +549,20 @@ class Replay:
         self._last = min(self._last, after)
 
     def install(self, index: Index, epoch: Term) -> None:
-        """A checkpoint replaced the log up to `index`: all of the log, if it has another entry there. A log with that
-        very entry keeps everything; one without an entry there keeps what is above."""
+        """Apply the mark that a checkpoint has replaced the log up to `index`.
+
+        A log with the checkpoint's last entry keeps everything. A log with another entry at that index is dropped. A
+        log without an entry there keeps the later entries.
+        """
         entry = self.entries.get(index)
         self.installed = (index, epoch)
         self.highest = max(self.highest, index)
         if entry is not None and entry.epoch == epoch:
             return
-        self.entries = {} if entry is not None else {i: e for i, e in self.entries.items() if i > index}
+        if entry is None:
+            self.entries = {position: kept for position, kept in self.entries.items() if position > index}
+        else:
+            self.entries = {}
         self.floor = max(self.floor, index)
 
     def contradicts(self, index: Index, epoch: Term) -> bool:
@@ -550,7 +572,7 @@ class Replay:
         return entry is not None and entry.epoch != epoch and self.installed != (index, epoch)
 
     def above(self, index: Index) -> list[Entry]:
-        """The entries behind a checkpoint at `index` (0: none), and the unbroken run that leads up to it."""
+        """Return the entries after a checkpoint at `index` (0: none), and the unbroken run that leads up to it."""
         first = index + 1
         while first - 1 in self.entries and first > 1:
             first -= 1
@@ -566,6 +588,13 @@ class _Usable(msgspec.Struct, frozen=True):
     meta: SnapshotMeta
     path: Path
     size: int
+
+
+def _covered_by(checkpoint: _Usable | None) -> Index:
+    """Return the last index that a checkpoint contains, or 0 without one."""
+    if checkpoint is None:
+        return 0
+    return checkpoint.meta.index
 
 
 class _Recovery:
@@ -587,6 +616,7 @@ class _Recovery:
         self._replay = Replay()
 
     def run(self, memory_bytes_max: int | None) -> tuple[Wal, RecoveredStore]:
+        """Recover the directory, and return its log, ready for appends, and the state that was read."""
         for subdirectory in (self._wal_directory, self._checkpoints):
             self._disk.make_directory(subdirectory)
         remove_leftovers(self._disk, self._checkpoints)
@@ -595,20 +625,25 @@ class _Recovery:
         segments = read_segments(self._disk, self._wal_directory, self._digest)
         watermark = read_watermark(self._disk, self._wal_directory, self._digest)
         synced_id = watermark.segment_id if watermark else 0
-        next_id = max(segments[-1].id if segments else 0, synced_id) + 1
-        unbegun = segments.pop() if segments and segments[-1].blank and segments[-1].id > synced_id else None
-        chain = assemble(segments, newest.meta.index if newest else 0, self._wal_directory, watermark)
+        newest_id = segments[-1].id if segments else 0
+        next_id = max(newest_id, synced_id) + 1
+        unbegun = None  # a segment that was created, but never written
+        if newest_id > synced_id and segments[-1].blank:
+            unbegun = segments.pop()
+        chain = assemble(segments, _covered_by(newest), self._wal_directory, watermark)
         self._damage = self._damage or chain.damage
         state = newest_state(segments, watermark)
         if state is None:
             return self._wiped()
-        data_from = 0 if memory_bytes_max is None else sum(kept.end for kept in chain.kept) - memory_bytes_max
+        data_from = 0
+        if memory_bytes_max is not None:
+            data_from = sum(kept.end for kept in chain.kept) - memory_bytes_max
         for kept in chain.kept:
             self._live.append(self._replay.read(self._disk, kept, data_from))
             data_from -= kept.end
         checkpoint = self._choose(chain)
         if self._engine == PAXOS:
-            self._load_unchosen(checkpoint.meta.index if checkpoint else 0)
+            self._load_unchosen(_covered_by(checkpoint))
         if not chain.lost:
             last = chain.kept[-1].segment.scan.last
             assert last is not None, "a segment without a frame was never begun"
@@ -626,14 +661,17 @@ class _Recovery:
         )
         if unbegun is not None:
             self._disk.unlink(unbegun.path)
-        wal = self._repair(chain, position, checkpoint) if chain.lost else self._resume(chain, position, checkpoint)
-        return wal, recovered
+        if chain.lost:
+            return self._repair(chain, position, checkpoint), recovered
+        return self._resume(chain, position, checkpoint), recovered
 
     # -- finding out --------------------------------------------------------------------------------------------------
 
     def _usable_checkpoint(self, position: int) -> _Usable | None:
-        """The newest whole checkpoint (0), the one before it (1) …; damaged ones are set aside. Older files are read
-        only on demand."""
+        """Return the newest intact checkpoint for `position` 0, the one before it for 1, and so on, or None.
+
+        Older files are read only on demand. Damaged ones are set aside.
+        """
         while len(self._usable) <= position and self._unread:
             info = self._unread.pop(0)
             try:
@@ -644,11 +682,16 @@ class _Recovery:
             except Corrupt as damage:
                 self._damage = self._damage or damage
                 set_aside(self._disk, info.path)
-        return self._usable[position] if position < len(self._usable) else None
+        if position < len(self._usable):
+            return self._usable[position]
+        return None
 
     def _choose(self, chain: Chain) -> _Usable | None:
-        """The newest checkpoint that the log agrees with and that leaves no gap to it. Marks the chain as lost if
-        there is none although one is needed."""
+        """Return the newest checkpoint that agrees with the log and leaves no gap before it.
+
+        If the log needs a checkpoint and none fits, mark the chain as lost, drop the log, and return the newest intact
+        one.
+        """
         floor = max(chain.floor, self._replay.floor)
         position = 0
         while (candidate := self._usable_checkpoint(position)) is not None and candidate.meta.index >= floor:
@@ -683,8 +726,10 @@ class _Recovery:
         self, state: WalState, checkpoint: _Usable | None, chain: Chain, *, state_confirmed: bool
     ) -> RecoveredStore:
         replay = self._replay
-        entries = replay.above(checkpoint.meta.index if checkpoint else 0)
-        epochs = [entry.epoch for entry in entries] + ([checkpoint.meta.epoch] if checkpoint else [])
+        entries = replay.above(_covered_by(checkpoint))
+        epochs = [entry.epoch for entry in entries]
+        if checkpoint is not None:
+            epochs.append(checkpoint.meta.epoch)
         highest = 0 if self._engine == PAXOS else max(epochs, default=0)
         suspect_after = self._suspect_after(state, highest)
         same_boot = replay.start is not None and replay.start.boot_id == self._boot_id
@@ -708,16 +753,19 @@ class _Recovery:
         )
 
     def _suspect_after(self, state: WalState, highest_epoch: Term) -> Term | None:
-        """See the module docstring; None: the tail is sound."""
+        """Return the epoch up to which a power cut may have lost entries, or None. See the module docstring."""
         start = self._replay.start
         if start is None:
             return None
         threshold = start.suspect_after
         if start.durability != SOUND and start.boot_id != self._boot_id and not self._replay.clean:
             threshold = max(state.term, highest_epoch)
-        return None if threshold is None or highest_epoch > threshold else threshold
+        if threshold is None or highest_epoch > threshold:
+            return None
+        return threshold
 
     def _wiped(self) -> tuple[Wal, RecoveredStore]:
+        """Return the result for a store whose hard state is lost. Its log refuses all writes."""
         damage = self._damage or Corrupt(self._wal_directory, 0, "no readable segment of the log")
         position = WalPosition(start=StartMark("", SOUND), boot_id=self._boot_id)
         wal = Wal(self._disk, self._wal_directory, self._digest, position, self._segment_bytes)
@@ -773,18 +821,19 @@ class _Recovery:
     def _repair(self, chain: Chain, position: WalPosition, checkpoint: _Usable | None) -> Wal:
         """Begin a new segment behind the readable part; only then set aside what is not readable."""
         self._preserve(chain)
-        covered = checkpoint.meta.index if checkpoint else 0
         if chain.kept:
+            floor = max(chain.floor, self._replay.floor)
             position.link = (chain.kept[-1].segment.id, chain.kept[-1].end)
         else:
             position.link = (0, 0)
-            position.floor = covered
+            floor = _covered_by(checkpoint)
+            position.floor = floor
         state = position.state
         position.state = WalState(state.term, state.voted_for, state.incarnation, True)
         position.spares = self._spares()
         wal = Wal(self._disk, self._wal_directory, self._digest, position, self._segment_bytes)
         wal.append([])
-        self._note_checkpoint(wal, checkpoint, max(chain.floor, self._replay.floor) if chain.kept else covered)
+        self._note_checkpoint(wal, checkpoint, floor)
         wal.sync()
         self._set_aside(chain.aside)
         self._disk.fsync_directory(self._wal_directory)
@@ -813,6 +862,7 @@ class _Recovery:
             self._disk.rename(segment.path, segment.path.with_name(segment.path.name + DAMAGED))
 
     def _spares(self) -> list[Path]:
+        """Return up to SPARES_MAX spare segment files, and delete the others."""
         names = [name for name in self._disk.listdir(self._wal_directory) if is_spare_name(name)]
         for name in names[SPARES_MAX:]:
             with contextlib.suppress(FileNotFoundError):
@@ -845,7 +895,7 @@ def seed_store(
         files: those that the state names. The caller writes them.
 
     Raises:
-        Conflict: The request conflicts with the current state.
+        Conflict: The directory is in use, or is not empty.
         StorageError: Stored data cannot be read or written.
     """
     assert meta.epoch >= 1 and meta.index >= 1
