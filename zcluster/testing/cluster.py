@@ -99,8 +99,11 @@ class ClusterUnderTest(LocalCluster):
             lasts: the duration of each repeated fault; by default half of `every`.
             ms: for `slow`, the delay each way.
             loss: for `flaky`, the fraction of messages to drop.
-        Raises: InvalidInput, or the error that prevented the first fault. At the end of the block: Degraded, if the
-            cluster does not become healthy.
+
+        Raises:
+            InvalidInput: The arguments do not describe exactly one valid fault.
+            Error: The first fault could not be injected.
+            Degraded: The cluster does not become healthy at the end of the block.
         """
         from zcluster.testing.during import During
 
@@ -136,7 +139,9 @@ class ClusterUnderTest(LocalCluster):
                 they are checked like all other reads, since a program that acts on a value usually needs the newest
                 one.
             timeout: seconds for the search. A history that is still undecided by then also fails.
-        Raises: AssertionError, showing the operations that no order explains; also if no operation succeeded.
+
+        Raises:
+            AssertionError: No order explains the operations that the message shows, or no operation succeeded.
         """
         __tracebackhide__ = True
         from zcluster.checker.verdict import check_record

@@ -100,7 +100,11 @@ class During:
                 self._begin(msgspec.structs.replace(self._fault, number=number))
 
     def _begin(self, fault: Fault) -> None:
-        """Inject one fault. Raises: Error."""
+        """Inject one fault.
+
+        Raises:
+            Error: The fault's target cannot be found, or the fault cannot be injected.
+        """
         names = self._injector.find(fault) if self._selector == LEADER else self._cluster.resolve(self._selector)
         if fault.kind == "kill" and not all(name in self._cluster.nodes for name in names):
             self._cluster.kill(",".join(names))  # workers and routers come back by themselves

@@ -94,7 +94,11 @@ class SharedCluster:
 
 
 def restored(cluster: ClusterUnderTest) -> bool:
-    """Close a test's clients, end its faults and delete its data. Returns: whether the cluster can be reused."""
+    """Close a test's clients, end its faults and delete its data.
+
+    Returns:
+        Whether the cluster can be reused.
+    """
     cluster.close_clients()
     if cluster.closed or len(cluster.nodes) != cluster.nodes_at_first:
         return False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from types import ModuleType
 from typing import Any
@@ -20,6 +20,28 @@ from zcluster.testing.consumers import ConsumersUnderTest
 from zcluster.testing.job_report import describe_jobs, jobs_text
 from zcluster.text.escaping import escape_lines
 from zcluster.text.formatting import plural
+
+
+def _sort_sources(
+    sources: Iterable[ModuleType | str | Callable[..., object]],
+) -> tuple[list[ModuleType | Callable[..., object]], dict[Callable[..., object], Declaration]]:
+    """Split the arguments of `JobsUnderTest.run` into sources of jobs, and declared services and consumers."""
+    job_sources: list[ModuleType | Callable[..., object]] = []
+    declarations: dict[Callable[..., object], Declaration] = {}
+    for given in sources:
+        source = definition.load_module(given) if isinstance(given, str) else given
+        if isinstance(source, ModuleType):
+            found = find_declarations(source)
+            declarations |= found
+            if not found or definition.find_jobs(source):
+                job_sources.append(source)
+            continue
+        declaration = declaration_of(source)
+        if declaration is None:
+            job_sources.append(source)
+        else:
+            declarations[source] = declaration
+    return job_sources, declarations
 
 
 class JobsUnderTest:
@@ -44,19 +66,11 @@ class JobsUnderTest:
             sources: modules, their names, or decorated functions and classes. By default the module of the test.
             skip_delays: do not wait for `delay`, `at`, `backoff` or `run.sleep`. Rates, schedules and the timeouts of
                 `run.receive` keep their real times.
-        Returns: the `JobRunner`, or None if there are no jobs.
+
+        Returns:
+            The `JobRunner`, or None if there are no jobs.
         """
-        job_sources: list[ModuleType | Callable[..., object]] = []
-        declarations: dict[Callable[..., object], Declaration] = {}
-        for given in sources or [self._test_module]:
-            source = definition.load_module(given) if isinstance(given, str) else given
-            if isinstance(source, ModuleType):
-                declarations |= (found := find_declarations(source))
-                job_sources += [source] if not found or definition.find_jobs(source) else []
-            elif (declaration := declaration_of(source)) is not None:
-                declarations[source] = declaration
-            else:
-                job_sources.append(source)
+        job_sources, declarations = _sort_sources(sources or [self._test_module])
         if job_sources and not self.cluster.spec.settings.workers:
             raise InvalidInput("jobs need workers, and this test's cluster has none; remove workers=0 from its marker")
         for running in self._applications:
@@ -81,20 +95,31 @@ class JobsUnderTest:
 
         Jobs that wait for a time or a signal do not count.
 
-        Raises: AssertionError, after `timeout` seconds; if a job waits for a function that `run` was not given; or if
-            a job has failed or a record has used up its attempts, unless `allow_failures` is set.
+        Raises:
+            AssertionError: Raised after `timeout` seconds; if a job waits for a function that `run` was not given; or
+                if a job has failed or a record has used up its attempts, unless `allow_failures` is set.
         """
         __tracebackhide__ = True
         consumers = ConsumersUnderTest(self.client, self._applications, timeout)
-        state, previous = (consumers.wait_idle(), self._wait_idle(timeout)), None
-        while (len(self._runners) > 1 or self._applications) and state != previous:  # one may make work for another
-            state, previous = (consumers.wait_idle(), self._wait_idle(timeout)), state
-        jobs = state[1]
-        if problems := [problem for queue in self.client.jobs.queues() for problem in queue.problems]:
+        previous = None
+        state = (consumers.wait_idle(), self._wait_idle(timeout))
+        # One runner or consumer may make work for another, so repeat until nothing changes.
+        while (len(self._runners) > 1 or self._applications) and state != previous:
+            previous = state
+            state = (consumers.wait_idle(), self._wait_idle(timeout))
+        _, jobs = state
+        problems: list[str] = []
+        for queue in self.client.jobs.queues():
+            problems += queue.problems
+        if problems:
             raise AssertionError(f"{'; '.join(problems)}. Pass the module of the jobs to zcluster_jobs.run()")
-        if not allow_failures and (failed := [job for job in jobs if job.state == "failed"]):
+        if allow_failures:
+            return jobs
+        failed = [job for job in jobs if job.state == "failed"]
+        if failed:
             raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{describe_jobs(self.client, failed)}")
-        if not allow_failures and (failures := list(consumers.failures())):
+        failures = list(consumers.failures())
+        if failures:
             raise AssertionError(escape_lines("\n".join(failures)))
         return jobs
 

@@ -29,9 +29,15 @@ def join_scans(entries: Sequence[Entry]) -> list[Entry]:
             continue
         _, prefix, after, limit, scan_id, revision, with_values = entry.op
         if revision is None:
-            first = scans[entry.client, scan_id] = copy(entry)
-            first.op = (wire.OP_LIST, prefix, after, limit) if with_values else (wire.OP_COUNT, prefix)
-            first.status, first.answer = "fail", [[], True] if with_values else 0
+            first = copy(entry)
+            first.status = "fail"
+            if with_values:
+                first.op = (wire.OP_LIST, prefix, after, limit)
+                first.answer = [[], True]  # the pairs, and whether more may follow
+            else:
+                first.op = (wire.OP_COUNT, prefix)
+                first.answer = 0
+            scans[entry.client, scan_id] = first
             joined.append(first)
         whole = scans.get((entry.client, scan_id))  # None: it began in an earlier test
         if whole is None or entry.status != "ok":
@@ -39,7 +45,8 @@ def join_scans(entries: Sequence[Entry]) -> list[Entry]:
         content, cursor, *_ = entry.answer
         if with_values:
             whole.answer[0] += content
-            whole.status, whole.answer[1] = "ok", cursor is not None or len(content) // 2 == limit
+            whole.answer[1] = cursor is not None or len(content) // 2 == limit
+            whole.status = "ok"
         else:
             whole.answer += content
             whole.status = "ok" if cursor is None else "fail"
@@ -47,8 +54,10 @@ def join_scans(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def keys_under(prefix: str, after: str | None, known: Sequence[str]) -> Iterator[str]:
-    """`known`: all keys of the history, sorted."""
-    first = max(bisect_left(known, prefix), 0 if after is None else bisect_right(known, after))
+    """Return the keys that have `prefix` and follow `after`. `known` holds all keys of the history, sorted."""
+    first = bisect_left(known, prefix)
+    if after is not None:
+        first = max(first, bisect_right(known, after))
     return takewhile(lambda key: key.startswith(prefix), (known[i] for i in range(first, len(known))))
 
 

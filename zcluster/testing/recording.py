@@ -107,11 +107,13 @@ class Entry:
         """Record the cluster's answer, or the exception in its place."""
         self.returned_ns = time.monotonic_ns()
         if isinstance(answer, BaseException):
-            self.status = "fail" if isinstance(answer, NO_EFFECT) or self.op[0] in _READS else "unknown"
+            had_no_effect = isinstance(answer, NO_EFFECT) or self.op[0] in _READS
+            self.status = "fail" if had_no_effect else "unknown"
         else:
             if self.op[0] == wire.OP_TRANSACT:  # copied, because the caller decodes this list in place
                 answer = [answer[0], list(answer[1])]
-            self.status, self.answer = "ok", answer
+            self.answer = answer
+            self.status = "ok"  # last, because `Recording.entries` may be reading in another thread
         if self._ended is not None:
             self._ended(self)
 
@@ -138,7 +140,11 @@ class Recording:
     @staticmethod
     def find(directory: Path, test_pid: int) -> Recording:
         """Return the recording for a client that was sent to this process, which may be the test's own."""
-        return (_here.get(directory) if os.getpid() == test_pid else None) or Recording(directory, test_pid)
+        if os.getpid() == test_pid:
+            own = _here.get(directory)
+            if own is not None:
+                return own
+        return Recording(directory, test_pid)
 
     def begin(self, client: int, op: Op, stale_ms: int = 0) -> Entry:
         """Record an operation that is about to be sent."""
@@ -172,9 +178,9 @@ class Recording:
             kept.place = entry.place
             # An operation may end at this moment: its status is written last and read first.
             kept.status = entry.status
-            kept.returned_ns, kept.answer = (
-                (entry.returned_ns, entry.answer) if kept.status != "unknown" else (None, None)
-            )
+            if kept.status != "unknown":
+                kept.returned_ns = entry.returned_ns
+                kept.answer = entry.answer
             entries.append(kept)
         return entries
 
@@ -237,14 +243,20 @@ def history(entries: Sequence[Entry], *, stale_reads: bool = False) -> list[Oper
         stale_reads: Date a read that may be stale from the earliest moment it may reflect, instead of from its call.
     """
     entries = join_scans(entries)
-    known = sorted({key for entry in entries for key in _keys(entry.op)})
+    keys: set[str] = set()
+    for entry in entries:
+        keys.update(_keys(entry.op))
+    known = sorted(keys)
     first_ns = min((entry.called_ns for entry in entries), default=0)
     operations: list[Operation] = []
-    old: list[Operation] = []
+    backdated: list[Operation] = []
     for entry in entries:
         begin_ns = _begin_ns(entry, first_ns, stale_reads)
-        (operations if begin_ns == entry.called_ns else old).extend(_operations(entry, known, begin_ns))
-    operations += _narrowed(old, operations)
+        if begin_ns == entry.called_ns:
+            operations += _operations(entry, known, begin_ns)
+        else:
+            backdated += _operations(entry, known, begin_ns)
+    operations += _narrowed(backdated, operations)
     operations.sort(key=lambda o: o.call)
     return [_numbered(operation, line) for line, operation in enumerate(operations, 1)]
 
@@ -257,7 +269,9 @@ def _begin_ns(entry: Entry, first_ns: int, stale_reads: bool) -> int:
     """Return the earliest moment at which an entry may have taken effect. No operation began before `first_ns`."""
     if entry.op[0] == WATCHED or (stale_reads and entry.stale_ms == EVER):
         return first_ns
-    return max(first_ns, entry.called_ns - stale_reads * entry.stale_ms * 1_000_000)
+    if not stale_reads:
+        return entry.called_ns
+    return max(first_ns, entry.called_ns - entry.stale_ms * 1_000_000)
 
 
 def _narrowed(reads: Sequence[Operation], others: Sequence[Operation]) -> Iterator[Operation]:
@@ -273,13 +287,19 @@ def _narrowed(reads: Sequence[Operation], others: Sequence[Operation]) -> Iterat
                 unclear.add(one.key)
             written.setdefault((one.key, value), one.call)  # in the order of the calls
     for read in reads:
-        begin_ns = written.get((read.key, read.output), read.call) if read.output is not None else read.call
-        possible = read.key not in unclear and read.returned is not None and read.call < begin_ns <= read.returned
-        yield replace(read, call=begin_ns) if possible else read
+        begin_ns = read.call
+        if read.output is not None and read.key not in unclear:
+            begin_ns = written.get((read.key, read.output), read.call)
+        if read.returned is not None and read.call < begin_ns <= read.returned:
+            yield replace(read, call=begin_ns)
+        else:
+            yield read
 
 
 def _operations(entry: Entry, known: Sequence[str], begin_ns: int) -> Iterator[Operation]:
-    code, answered = entry.op[0], entry.status == "ok"
+    """Translate one entry into operations of the history, as the module's docstring describes."""
+    code = entry.op[0]
+    answered = entry.status == "ok"
     if code in _READS and not answered:
         return
     ops: Sequence[Op] = [entry.op]
@@ -349,10 +369,13 @@ def _answer(op: Op, answer: Any) -> Answer:
         return Answer(text(value), revision)
     if _KINDS[code] == "increment":
         return Answer(str(answer))
-    return Answer(text(answer) if isinstance(answer, bytes) else answer)
+    if isinstance(answer, bytes):
+        return Answer(text(answer))
+    return Answer(answer)
 
 
 def _transaction(entry: Entry, known: Sequence[str]) -> tuple[Operation, Answer]:
+    """Convert the request and the answer of a transaction."""
     compared, *branches = wire.decode(entry.op[1])
     compare: list[Comparison] = [(key, text(o) if isinstance(o, bytes) else o) for key, o in compared]
     answer = Answer()
@@ -360,7 +383,9 @@ def _transaction(entry: Entry, known: Sequence[str]) -> tuple[Operation, Answer]
     for ops, taken_if in zip(branches, (True, False), strict=True):
         applied = entry.status == "ok" and entry.answer[0] == taken_if
         results = entry.answer[1] if applied else [None] * len(ops)
-        singles = [one for op, r in zip(ops, results, strict=True) for one in _on_single_keys(op, r, applied, known)]
+        singles = []
+        for op, result in zip(ops, results, strict=True):
+            singles += _on_single_keys(op, result, applied, known)
         parts.append(tuple(asked for asked, _ in singles))
         if applied:
             answer = Answer(taken_if, None, [each for _, each in singles])
@@ -375,7 +400,8 @@ def _branch_ops(transaction: Op) -> list[Op]:
 
 def _keys(op: Op) -> list[str]:
     """Return the keys that an operation reads or writes by name."""
-    return [each[1] for each in (_branch_ops(op) if op[0] == wire.OP_TRANSACT else [op]) if each[0] in _KINDS]
+    ops = _branch_ops(op) if op[0] == wire.OP_TRANSACT else [op]
+    return [each[1] for each in ops if each[0] in _KINDS]
 
 
 def text(value: bytes | None) -> str | None:

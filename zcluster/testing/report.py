@@ -56,17 +56,21 @@ def complaint(verdict: Verdict, operations: Sequence[Operation], timeout: float)
         )
     assert verdict.window is not None
     lines = [f"NOT linearizable: {seen}", "", *window_lines(verdict.window)]
-    if stranger := _stranger(verdict.window.stuck, operations):
-        lines += ["", stranger]
+    hint = _unrecorded_writer_hint(verdict.window.stuck, operations)
+    if hint:
+        lines += ["", hint]
     return "\n".join(lines)
 
 
-def _stranger(stuck: Operation, operations: Sequence[Operation]) -> str:
+def _unrecorded_writer_hint(stuck: Operation, operations: Sequence[Operation]) -> str:
     """Return a hint if a read saw a value that no recorded client wrote, which suggests an unrecorded writer."""
-    told = [o for o in (stuck, *stuck.applied) if o.kind == "get" and isinstance(o.output, str)]
-    written: set[object] = {w.value for o in operations for w in (o, *o.then, *o.otherwise)}
-    written |= {o.output for o in operations if o.kind in ("append", "increment")}
-    for read in told:
+    reads = [part for part in (stuck, *stuck.applied) if part.kind == "get" and isinstance(part.output, str)]
+    written: set[object] = set()
+    for operation in operations:
+        written.update(part.value for part in (operation, *operation.then, *operation.otherwise))
+        if operation.kind in ("append", "increment"):
+            written.add(operation.output)
+    for read in reads:
         if read.output not in written and all(o.kind != "append" for o in operations if o.key == read.key):
             return (
                 f"No recorded client wrote {quoted(str(read.output))}: the writer was a program that was not started "
@@ -117,9 +121,9 @@ def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
     """Format the log lines since the test began. A line without a timestamp belongs to the line above it."""
     shown = list(dropwhile(lambda line: not _TIME.match(line.text) or line.text < began_at, lines))
     shown = _without_job_wrappers(shown)
-    return [f"{line.process:<10}| {escape_lines(line.text[:LINE_MAX])}" for line in shown] or [
-        "nothing since the test began"
-    ]
+    if not shown:
+        return ["nothing since the test began"]
+    return [f"{line.process:<10}| {escape_lines(line.text[:LINE_MAX])}" for line in shown]
 
 
 def _without_job_wrappers(lines: Sequence[Line]) -> list[Line]:
@@ -151,13 +155,17 @@ def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, e
     rows = _rows(join_scans(entries))
     shown = sorted(rows, key=distance_ns)[:OPERATIONS_SHOWN]
     lines = [(event["monotonic_ns"], who(event), sentence(event, engine)) for event in events]
-    lines += [
-        (row.begin_ns, row.who, row.what + (f"   ({row.times:,} times)" if row.times > 1 else "")) for row in shown
-    ]
+    for row in shown:
+        repeats = f"   ({row.times:,} times)" if row.times > 1 else ""
+        lines.append((row.begin_ns, row.who, row.what + repeats))
+    if not lines:
+        return ["nothing"]
     cells = [[f"{(at - began_ns) / 1e9:.3f}", name, what] for at, name, what in sorted(lines)]
     left_out = sum(row.times for row in rows) - sum(row.times for row in shown)
-    more = [f"… and {plural(left_out, 'operation')} further from any event"] if left_out else []
-    return [*plain_table(["SECONDS", "WHO", "WHAT"], cells), *more] if cells else ["nothing"]
+    table = plain_table(["SECONDS", "WHO", "WHAT"], cells)
+    if left_out:
+        table.append(f"… and {plural(left_out, 'operation')} further from any event")
+    return table
 
 
 @dataclass
@@ -190,7 +198,9 @@ def _rows(entries: Sequence[Entry]) -> list[_Row]:
 
 
 def _client(entry: Entry) -> str:
-    return f"client {entry.client}" + (f" on {entry.place}" if entry.place else "")
+    if entry.place:
+        return f"client {entry.client} on {entry.place}"
+    return f"client {entry.client}"
 
 
 _ENDS: Final = {"ok": "", "fail": "   (not applied)", "unknown": "   (no answer: may have taken effect)"}
@@ -201,8 +211,10 @@ def describe_entry(entry: Entry) -> str:
     if _key_of(entry).startswith(INTERNAL_PREFIXES):
         return ""
     if entry.op[0] == wire.OP_LIST:
-        told = f": {plural(len(entry.answer[0]) // 2, 'key')}" if entry.status == "ok" else _ENDS[entry.status]
-        return f"list {quoted(entry.op[1])}{told}"
+        request = f"list {quoted(entry.op[1])}"
+        if entry.status != "ok":
+            return request + _ENDS[entry.status]
+        return f"{request}: {plural(len(entry.answer[0]) // 2, 'key')}"
     if entry.op[0] in (wire.OP_TTL, wire.OP_RENEW):
         return _describe_expiry(entry) + _ENDS[entry.status]
     if entry.op[0] == WATCHED:
@@ -228,9 +240,18 @@ def _without_internal_keys(operation: Operation) -> Operation:
 
 
 def _describe_expiry(entry: Entry) -> str:
-    code, key, *ttl_ms = entry.op
+    """Describe a `ttl` or `renew` request and its response."""
+    code, key, *arguments = entry.op
     if code == wire.OP_TTL:
-        left = "none" if entry.answer is None else f"{entry.answer / 1000:g} s"
-        return f"ttl {key}" + (f": {left}" if entry.status == "ok" else "")
-    span = "" if ttl_ms[0] is None else f" for {ttl_ms[0] / 1000:g} s"
-    return f"renew {key}{span}" + (": absent" if entry.answer is False else "")
+        if entry.status != "ok":
+            return f"ttl {key}"
+        if entry.answer is None:
+            return f"ttl {key}: none"
+        return f"ttl {key}: {entry.answer / 1000:g} s"
+    ttl_ms = arguments[0]
+    description = f"renew {key}"
+    if ttl_ms is not None:
+        description += f" for {ttl_ms / 1000:g} s"
+    if entry.answer is False:
+        description += ": absent"
+    return description
