@@ -43,12 +43,15 @@ class Pulse(threading.Thread):
         self._last: tuple[float, int] | None = None  # when, revision
 
     def samples(self) -> list[dict[str, Any]]:
-        """The oldest first: `ends_ms`, `writes_per_s`, and `ms` and `ms_max`, the median and the longest time to an
-        answer; all but the first are None while there is no answer."""
+        """Return the samples, oldest first.
+
+        Each has `ends_ms`, `writes_per_s`, and the median and longest response time in `ms` and `ms_max`. All but
+        `ends_ms` are None while there is no answer.
+        """
         return list(self._samples)
 
     def close(self) -> None:
-        """Ends within TIMEOUT_S or so, and takes its key away if it can."""
+        """Stop the thread, which takes about TIMEOUT_S at most, and deletes its key if it can."""
         self._closing.set()
         if self.is_alive():
             self.join(2 * TIMEOUT_S)

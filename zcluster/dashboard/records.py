@@ -65,35 +65,42 @@ class Search(NamedTuple):
 def list_jobs(directory: Path, search: Search) -> Json:
     """List up to JOBS_LISTED jobs that match. If there may be more, `order` says which these are.
 
-    Raises: InvalidInput.
+    Raises:
+        InvalidInput: The input is invalid.
     """
     if search.state and search.state not in overview.JOB_STATES:
         raise InvalidInput(f"state must be one of {', '.join(overview.JOB_STATES)}")
     with connect(directory) as client:
         queues = [queue for queue in client.jobs.queues(timeout=ANSWER_S) if search.queue in ("", queue.name)]
         if search.id:
-            order, found = "first", _with_id(client, [queue.name for queue in queues], search)
+            order = "first"
+            found = _with_id(client, [queue.name for queue in queues], search)
         elif search.state == "failed" and not search.function:
-            order, found = "latest", _latest_failures(client, queues)
+            order = "latest"
+            found = _latest_failures(client, queues)
         else:
-            order, found = "oldest" if search.state in UNFINISHED else "newest", _scan(client, queues, search)
-    return {"jobs": [_summary(info) for info in found], "order": order if len(found) == JOBS_LISTED else ""}
+            order = "oldest" if search.state in UNFINISHED else "newest"
+            found = _scan(client, queues, search)
+    if len(found) != JOBS_LISTED:
+        order = ""  # the list is complete
+    return {"jobs": [_summary(info) for info in found], "order": order}
 
 
 def _scan(client: Client, queues: list[QueueInfo], search: Search) -> list[JobInfo]:
-    """Read the queues whose counts promise a match."""
+    """Return the matching jobs. Only queues whose counts show a match are read."""
     infos: list[JobInfo] = []
     newest = search.state not in UNFINISHED
     for queue in queues:
         counts = queue.functions.get(search.function, {}) if search.function else queue.counts
         if any(count for state, count in counts.items() if search.state in ("", state)):
-            state, function = cast("State", search.state) or None, search.function or None
+            state = cast("State", search.state) or None
+            function = search.function or None
             infos += client.jobs.describe(state, queue=queue.name, function=function, limit=JOBS_LISTED, newest=newest)
     return sorted(infos, key=lambda info: info.enqueued_at, reverse=newest)[:JOBS_LISTED]
 
 
 def _with_id(client: Client, queues: list[str], search: Search) -> list[JobInfo]:
-    """Read only the keys that begin with the id."""
+    """Return the matching jobs whose id begins with `search.id`. Only their keys are read."""
     if not search.id.isprintable() or len(search.id) > CHARACTERS_MAX:
         return []
     matches = ((queue, job_id) for queue in queues for job_id in _matching_ids(client, queue, search))
@@ -103,12 +110,14 @@ def _with_id(client: Client, queues: list[str], search: Search) -> list[JobInfo]
 def _matching_ids(client: Client, queue: str, search: Search) -> Iterator[str]:
     from zcluster.jobs.records import JOB, QueueKeys
 
-    prefix, after = QueueKeys(queue).jobs, None
+    prefix = QueueKeys(queue).jobs
+    after = None
     while page := client.kv.list(prefix + search.id, after=after, limit=PAGE):
-        for after, value in page.items():
+        for key, value in page.items():
+            after = key
             record = JOB.try_read(value)
             if record is not None and search.state in ("", record.state) and search.function in ("", record.function):
-                yield after[len(prefix) :]
+                yield key[len(prefix) :]
 
 
 def _latest_failures(client: Client, queues: list[QueueInfo]) -> list[JobInfo]:
@@ -119,6 +128,7 @@ def _latest_failures(client: Client, queues: list[QueueInfo]) -> list[JobInfo]:
 
 
 def _look_up(client: Client, jobs: Iterable[tuple[str, str]]) -> list[JobInfo]:
+    """Return the descriptions of the (queue, id) pairs whose jobs still exist."""
     infos = []
     for queue, job_id in jobs:
         with suppress(UnknownJob):  # it has been removed meanwhile
@@ -127,7 +137,11 @@ def _look_up(client: Client, jobs: Iterable[tuple[str, str]]) -> list[JobInfo]:
 
 
 def show_job(directory: Path, queue: str, job_id: str) -> Json:
-    """Describe one job in full. Raises: UnknownJob."""
+    """Describe one job in full.
+
+    Raises:
+        UnknownJob: No job has this id.
+    """
     with connect(directory) as client:
         info = client.jobs.get(job_id, queue=queue).info()
     facts = {label: _text(value) for label, value in overview.job_values(info).items()}
@@ -136,7 +150,7 @@ def show_job(directory: Path, queue: str, job_id: str) -> Json:
 
 
 def _summary(info: JobInfo) -> Json:
-    """`id` and `queue` are exact, because the buttons send them back. `label` is the id as it is shown."""
+    """Return a job's row in the list. `id` and `queue` are exact, for the buttons; `label` is the id as shown."""
     return {
         "id": info.id,
         "queue": info.queue,
@@ -154,7 +168,12 @@ def _text(text: str) -> str:
 
 
 def change_job(directory: Path, verb: str, selector: str) -> None:
-    """Carry out one of JOB_ACTIONS on the job `QUEUE/ID`. Raises: UnknownJob, Conflict (its state has changed)."""
+    """Carry out one of JOB_ACTIONS on the job `QUEUE/ID`.
+
+    Raises:
+        UnknownJob: No job has this id.
+        Conflict: Its state has changed.
+    """
     queue, _, job_id = selector.partition("/")
     action = JOB_ACTIONS[verb]
     with connect(directory) as client:
@@ -164,7 +183,11 @@ def change_job(directory: Path, verb: str, selector: str) -> None:
 
 
 def change_queue(directory: Path, verb: str, queue: str) -> None:
-    """Carry out one of QUEUE_ACTIONS. Raises: InvalidInput."""
+    """Carry out one of QUEUE_ACTIONS.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     with connect(directory) as client:
         QUEUE_ACTIONS[verb](client, queue)
 

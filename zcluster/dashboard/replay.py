@@ -1,14 +1,14 @@
-"""The last events again, step by step: after each, who led, who was down, and what was cut. Pure.
+"""Reconstruct the cluster's state after each recent event, for the page's replay. This module is pure.
 
-Events say what has changed, not what was so before. So the beginning is made up from them: who is started first was
-down, who is resumed was paused, and the first new leader says who led before. Of whom they say nothing, what is true
-now was true then.
+Events record changes, not states, so the initial state is inferred from them. A node whose first event is a start was
+down, and one whose first event is a resume was paused. The first leader event names the previous leader. A node without
+events is assumed to have been as it is now.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from zcluster.dashboard.view import Language, describe_network, tell
 from zcluster.events import Event
@@ -17,15 +17,17 @@ from zcluster.status.plain import Json
 from zcluster.text import engine_words as words
 
 _BEFORE: Final[Mapping[str, str]] = {"started": "down", "replica_started": "down", "resumed": "paused"}
-"""In which condition a node was before the first event of its own; after others: it followed."""
-_OWN: Final = frozenset({*_BEFORE, "adopted", "died", "killed", "paused", "election", "leader", "stepped_down"})
+"""A node's condition before its first event, by the kind of that event. Before any other kind it was a follower."""
+_NODE_EVENTS: Final = frozenset({*_BEFORE, "adopted", "died", "killed", "paused", "election", "leader", "stepped_down"})
 
 
 class Past:
-    """The cluster as it was; `apply` goes on by one event.
+    """The cluster's state at a past moment. It starts before the first event, and `apply` advances it.
 
     Args:
-        now: as `view.describe` has it; without a cluster the events alone tell who there was.
+        events: The events that will be applied, oldest first.
+        now: The current state from `view.describe`. Without a cluster, only the events tell which nodes existed.
+        engine: The consensus engine, whose terms are used.
     """
 
     def __init__(self, events: Sequence[Event], now: Json, engine: str) -> None:
@@ -36,29 +38,32 @@ class Past:
         self.slow: dict[str, float] = {}
         self.flaky: dict[str, Flaky] = {}
         for node in now.get("nodes") or ():
-            condition = "down" if node["condition"] == "down" else "follower"
-            self._become(node["name"], condition, node["role"] if condition == "down" else "")
+            if node["condition"] == "down":
+                self._set_node(node["name"], "down", node["role"])
+            else:
+                self._set_node(node["name"], "follower")
         for event in reversed(events):  # the first one about a node counts
             name = _node(event)
             if event["event"] == "node_removed" and name:
-                self._become(name, "follower")
+                self._set_node(name, "follower")
             elif event["event"] == "node_created":
                 self.nodes.pop(name, None)
-            elif event["event"] in _OWN and name:
-                self._become(name, _BEFORE.get(event["event"], "follower"))
-        first = next((event for event in events if event["event"] == "leader" and _node(event)), None)
-        leader = now.get("leader") if first is None else first.get("previous")
+            elif event["event"] in _NODE_EVENTS and name:
+                self._set_node(name, _BEFORE.get(event["event"], "follower"))
+        leader = _initial_leader(events, now)
         if leader in self.nodes and self.nodes[leader]["condition"] == "follower":
-            self._become(leader, "leader")
+            self._set_node(leader, "leader")
 
-    def _become(self, name: str, condition: str, role: str = "", term: int | None = None) -> None:
-        """`role`: in words; by default that of the condition."""
-        told = words.term_phrase(self._engine, term) if term is not None else ""
+    def _set_node(self, name: str, condition: str, role: str = "", term: int | None = None) -> None:
+        """Set a node's state. `role` defaults to the engine's word for the condition, and `term` to the last one."""
+        term_text = self.nodes.get(name, {}).get("term", "")
+        if term is not None:
+            term_text = words.term_phrase(self._engine, term)
         self.nodes[name] = {
             "name": name,
             "condition": condition,
             "role": role or words.role_word(self._engine, condition),
-            "term": told or self.nodes.get(name, {}).get("term", ""),
+            "term": term_text,
         }
 
     def apply(self, event: Event) -> None:
@@ -67,7 +72,7 @@ class Past:
         if kind in ("partition", "slow", "flaky", "heal", "network_over"):
             self._apply_to_network(kind, name, event)
         elif kind == "node_created" and name:
-            self._become(name, "down", "new")
+            self._set_node(name, "down", "new")
         elif kind == "node_removed":
             self.nodes.pop(name, None)
         elif name in self.nodes:
@@ -76,23 +81,22 @@ class Past:
     def _apply_to_node(self, kind: str, name: str, event: Event) -> None:
         term = event["term"] if type(event.get("term")) is int else None
         if kind in ("killed", "died"):
-            killed = kind == "killed" or str(event.get("reason", "")).startswith("SIG")
-            self._become(name, "down", "killed" if killed else "stopped" if event.get("exit_code") == 0 else "down")
+            self._set_node(name, "down", _why_down(event))
             self._forget_network(name)
         elif kind in ("started", "replica_started", "adopted", "resumed"):
-            self._become(name, "follower")
+            self._set_node(name, "follower")
         elif kind == "paused":
-            self._become(name, "paused")
+            self._set_node(name, "paused")
         elif kind == "election":
             self.term = term
-            self._become(name, "other", words.role_word(self._engine, "candidate"), term)
+            self._set_node(name, "other", words.role_word(self._engine, "candidate"), term)
         elif kind == "stepped_down":
-            self._become(name, "follower")
+            self._set_node(name, "follower")
         elif kind == "leader":
             self.term = term
             for other in [n["name"] for n in self.nodes.values() if n["condition"] in ("leader", "other")]:
-                self._become(other, "follower")
-            self._become(name, "leader", term=term)
+                self._set_node(other, "follower")
+            self._set_node(name, "leader", term=term)
 
     def _apply_to_network(self, kind: str, name: str, event: Event) -> None:
         nodes = [node for node in event.get("nodes") or () if node in self.nodes]
@@ -107,18 +111,20 @@ class Past:
             if event.get("loss") or event.get("duplicate"):
                 self.flaky |= dict.fromkeys(nodes, Flaky(event.get("loss", 0.0), event.get("duplicate", 0.0)))
         elif kind == "heal":
-            self.cuts, self.slow, self.flaky = set(), {}, {}
+            self.cuts = set()
+            self.slow = {}
+            self.flaky = {}
         elif not event.get("left"):
             self._forget_network(name)
 
     def _forget_network(self, name: str) -> None:
-        """Its rules are over, and those of others against it."""
+        """Remove a node's network faults, including the cuts of other nodes' links to it."""
         self.cuts = {link for link in self.cuts if name not in link}
         self.slow.pop(name, None)
         self.flaky.pop(name, None)
 
     def describe(self) -> Json:
-        """As `view.describe` does, as far as it is known."""
+        """Return the state in the format of `view.describe`, with the fields that events reveal."""
         nodes = [self.nodes[name] for name in sorted(self.nodes, key=lambda n: (len(n), n))]
         network = Network(cuts=sorted(self.cuts), slow=self.slow, flaky=self.flaky)
         return {
@@ -129,14 +135,33 @@ class Past:
         }
 
 
+def _initial_leader(events: Sequence[Event], now: Json) -> Any:
+    """Return the name of the leader before the first event, or None."""
+    for event in events:
+        if event["event"] == "leader" and _node(event):
+            return event.get("previous")
+    return now.get("leader")
+
+
+def _why_down(event: Event) -> str:
+    """Return the word that the page shows for a node after a `killed` or `died` event."""
+    if event["event"] == "killed" or str(event.get("reason", "")).startswith("SIG"):
+        return "killed"
+    if event.get("exit_code") == 0:
+        return "stopped"
+    return "down"
+
+
 def _node(event: Event) -> str:
-    """Which node it is about; empty: none, but a worker, the router, or the whole cluster."""
+    """Return the node that an event is about, or "" if it is about a worker, the router or the whole cluster."""
     name = event.get("process") or event.get("node")
-    return name if isinstance(name, str) and name != "router" and "." not in name else ""
+    if isinstance(name, str) and name != "router" and "." not in name:
+        return name
+    return ""
 
 
 def replay(events: Sequence[Event], now: Json, engine: str, language: Language) -> list[Json]:
-    """One step an event, the oldest first: as `view.tell`, and `then`, how things were after it."""
+    """Return the events as `view.tell` does, oldest first, each with the cluster's state after it in `then`."""
     past = Past(events, now, engine)
     steps = []
     for event, told in zip(events, tell(events, engine, language), strict=True):

@@ -89,13 +89,14 @@ class TaskSampler:
         self._seen: Json = {}
 
     def look(self, after: int) -> Json:
-        """For a page that knows all bars below number `after`.
+        """Return the timeline of tasks, for a page that already has the bars numbered below `after`.
 
-        Returns: {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...],
-            "now_ms", "since_ms": of the router's clock, since when it records; "running": {worker: task}, "workers",
-            "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem",
-            "failures": [failures.FailureGroup, with "at" in ms, ...]}.
-            A failed bar has two more items: the id of its group of failures, and the exception.
+        Returns:
+            {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...], "now_ms",
+                "since_ms": of the router's clock, since when it records; "running": {worker: task}, "workers",
+                "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem",
+                "failures": [failures.FailureGroup, with "at" in ms, ...]}. A failed bar has two more items: the id of
+                its group of failures, and the exception.
         """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
@@ -144,7 +145,7 @@ class TaskSampler:
         self._number += 1
 
     def _add_loaned(self, loaned: dict[str, tuple[str, int, int]], now_ms: float) -> None:
-        """Tasks that programs have run on workers lent to them: only how many, since the last look."""
+        """Add the tasks that programs ran on loaned workers since the last look. Only their number is known."""
         for worker, (function, ended, failed) in loaned.items():
             before = self._loaned.get(worker)
             if before is not None and ended > before[0] and self._loaned_at:
@@ -174,7 +175,7 @@ class TaskSampler:
 
 
 def script_name(pid: int) -> str:
-    """The file that a Python process runs, or its module; empty: it has gone, or is something else.
+    """Return the file or module that a Python process runs, or "" if it has ended or is not Python.
 
     Of the other arguments nothing is shown: a secret may be among them.
     """
@@ -201,7 +202,10 @@ def describe_failure(group: FailureGroup) -> Json:
 
 
 def describe_functions(timeline: Timeline, running: Sequence[Json], lent: Mapping[str, Sequence[int]]) -> list[Json]:
-    """Progress by function, what is unfinished first. `lent`: function -> (returned, failed), of loaned tasks."""
+    """Describe the progress of each function, the unfinished ones first.
+
+    `lent` maps functions to their numbers of returned and failed tasks on loaned workers.
+    """
     now = [task["function"] or "" for task in running]
     found = []
     for name in {**timeline.unfinished, **timeline.ended, **lent}:
@@ -238,9 +242,12 @@ class LogSampler:
         self._seen: Json = {}
 
     def look(self) -> Json:
-        """{"at_ms": monotonic, "nodes": [{"name", "log": None (silent, or older than the question), or "first", "last",
-        "runs": [[first, last, term], ...], "durable", "committed", "applied", "checkpoint"}, ...], "terms": {term: in
-        words}}."""
+        """Return the state of each node's log.
+
+        The result has "at_ms" (monotonic), "terms" (each term in words) and "nodes". A node has its "name" and its
+        "log", which is None if the node is silent or too old to know the request. The log's facts are "first", "last",
+        "runs" (a list of [first, last, term]), "durable", "committed", "applied" and "checkpoint".
+        """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
                 self._seen = self._look(load_spec(self._directory))

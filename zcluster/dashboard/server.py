@@ -93,7 +93,9 @@ class Dashboard(ThreadingHTTPServer):
     Args:
         port: 0: a free one.
         read_only: refuse every action.
-    Raises: InvalidInput (the port is taken, or not for us).
+
+    Raises:
+        InvalidInput: The port is taken, or not for us.
     """
 
     daemon_threads = True
@@ -131,7 +133,7 @@ class Dashboard(ThreadingHTTPServer):
         self.pulse.close()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A page that was closed while it was answered is no error; all others are in the answers."""
+        """Ignore errors of a connection, such as a closed page. All other errors are sent in the responses."""
 
     def service_actions(self) -> None:
         """Called periodically while serving: stop the sample writes and tasks once no page is open."""
@@ -140,7 +142,7 @@ class Dashboard(ThreadingHTTPServer):
             self.work.stop()
 
     def state(self) -> Json:
-        """Everything that the page shows. `cluster` is None when there is none, or it cannot be asked: `problems`."""
+        """Return all that the page shows. If the cluster cannot be asked, `cluster` is None and `problems` says why."""
         self._asked = time.monotonic()
         with self._lock:
             if time.monotonic() - self._looked > FRESH_S:
@@ -167,19 +169,24 @@ class Dashboard(ThreadingHTTPServer):
         return seen | {"events": tell(newest, self._engine, self.language), "commands": commands}
 
     def replay(self) -> Json:
-        """The last events as steps; see `replay`."""
+        """Return the recent events, each with the cluster's state after it; see the module `replay`."""
         now = self.state()
         recent = events.recent(self.cluster.directory)[-REPLAYED:]
         return {"steps": replay(recent, now, self._engine, self.language)}
 
     def explain(self, error: Exception) -> str:
-        """For people."""
+        """Return the message that the page shows for an error."""
         if isinstance(error, Error):
             return str(error)
         return f"unexpected {type(error).__name__}: {error}. This is a bug in zcluster"
 
     def act(self, verb: str, selector: str) -> None:
-        """Do what a button says. Raises: InvalidInput, and whatever the command would."""
+        """Do what a button says.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Exception: Whatever the command would.
+        """
         if verb == WRITE:
             self.pulse.writing = not self.pulse.writing
         elif verb == WORK:
@@ -203,7 +210,7 @@ class ProcessorUse:
         self._before: dict[int, tuple[float, float]] = {}  # pid -> when, seconds
 
     def measure(self, nodes: list[NodeStatus], now: float) -> dict[str, float | None]:
-        """By name, in percent; None: not known yet."""
+        """Return each node's processor use in percent, by name. It is None until it is known."""
         found: dict[str, float | None] = {}
         seen = {}
         for node in nodes:
@@ -312,7 +319,7 @@ class Handler(BaseHTTPRequestHandler):
         return True
 
     def _read_body(self) -> tuple[str, str] | None:
-        """(verb, selector); None if they are not what was sent."""
+        """Return the verb and the selector in a request's body, or None if the body is invalid."""
         length = self.headers.get("Content-Length", "")
         if not (length.isascii() and length.isdigit() and int(length) <= BODY_BYTES_MAX):
             return None
@@ -350,4 +357,4 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nothing: the terminal belongs to the one who started us."""
+        """Suppress the log of requests, which would clutter the user's terminal."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import permutations, product
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -40,11 +41,11 @@ class ClusterControls(Protocol):
 
 
 class Language(NamedTuple):
-    """How the caller speaks to people.
+    """The wording that the dashboard takes from the command line.
 
-    Args:
-        command: how zcluster is called for this cluster, as it can be pasted.
-        sentence: an event in words, those of an engine.
+    Attributes:
+        command: The command that addresses this cluster, ready to paste.
+        sentence: A function that describes an event in the terms of an engine.
     """
 
     command: str
@@ -52,7 +53,7 @@ class Language(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A button: the arguments of the command that does the same, and what it does."""
+    """A button. `do` performs it, and `arguments` are those of the equivalent zcluster command."""
 
     arguments: str
     do: Callable[[ClusterControls, str], object]
@@ -74,9 +75,12 @@ ACTIONS: Final[Mapping[str, Action]] = {
 
 
 def describe(status: Status, language: Language, cpu: Mapping[str, float | None] | None = None) -> Json:
-    """A status as the page draws it. `cpu`: of each node, in percent of a core, as it is now."""
-    engine, actors = status.engine, status.actors
-    running = {worker.name: worker.running for worker in status.router.workers} if status.router else {}
+    """Convert a status to the data that the page draws. `cpu` has each node's load, in percent of a core."""
+    engine = status.engine
+    actors = status.actors
+    running = {}
+    if status.router:
+        running = {worker.name: worker.running for worker in status.router.workers}
     return {
         "cluster": status.cluster,
         "state": status.state,
@@ -124,14 +128,19 @@ def _describe_actor(actor: ActorStatus) -> Json:
 
 
 def _describe_node(node: NodeStatus, engine: str) -> Json:
-    """`condition`: leader, follower, other (candidates, learners, ...), paused, silent or down."""
-    condition = node.role if node.down is None else "down"
+    """Describe a node. Its `condition` is leader, follower, paused, silent, down, or other (such as a learner)."""
+    if node.down is None:
+        condition = node.role
+        role = words.role_word(engine, node.role)
+    else:
+        condition = "down"
+        role = node.down.code
     if condition not in ("leader", "follower", "paused", "silent", "down"):
         condition = "other"
     return {
         "name": node.name,
         "condition": condition,
-        "role": words.role_word(engine, node.role) if node.down is None else node.down.code,
+        "role": role,
         "term": words.term_phrase(engine, node.term),
         "commit_index": node.commit_index,
         "lag": node.lag,
@@ -141,7 +150,7 @@ def _describe_node(node: NodeStatus, engine: str) -> Json:
 
 
 def _describe_fix(fix: Fix, command: str) -> Json:
-    """`verb` and `selector`: of the button that does it, if there is one and nothing has to be done before."""
+    """Describe a fix. If a button can apply it without a manual step, `verb` and `selector` name that button."""
     found: Json = {"text": text(fix, command), "verb": None, "selector": ""}
     if not fix.first and fix.verb in ("start", "resume", "heal") and not any(arg.startswith("-") for arg in fix.args):
         found |= {"verb": fix.verb, "selector": ",".join(fix.args)}
@@ -152,15 +161,18 @@ def _describe_fix(fix: Fix, command: str) -> Json:
 
 # -- the network ------------------------------------------------------------------------------------------------------
 def describe_network(network: Network, names: Sequence[str]) -> Json:
-    """`sides`: as `find_sides`, so that one line can be drawn instead of a cross on every link."""
+    """Describe the network's faults. With `sides`, the page draws one line instead of a cross on each link."""
     sides, deaf = find_sides(names, network.cuts)
     faults: Json = plain({"cuts": network.cuts, "slow": network.slow, "flaky": network.flaky})
     return faults | {"sides": sides, "deaf": deaf}
 
 
 def find_sides(names: Sequence[str], cuts: Collection[Sequence[str]]) -> tuple[list[list[str]], int | None]:
-    """The sides of a partition that is cut exactly between them, else none; of two sides, which one is cut off one way
-    only, and does not hear the other. A node without a cut link is on no side.
+    """Group the nodes into the sides of a partition, if the cut links are exactly those between such sides.
+
+    Returns:
+        The sides, or an empty list, and the index of the side that cannot hear the other if two sides are cut in one
+            direction only. A node without a cut link is on no side.
 
     >>> find_sides(["n1", "n2", "n3"], [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")])
     ([['n1'], ['n2', 'n3']], None)
@@ -180,22 +192,24 @@ def find_sides(names: Sequence[str], cuts: Collection[Sequence[str]]) -> tuple[l
                 break
         else:
             sides.append([name])
-    between = {(a, b) for one in sides for other in sides if one is not other for a in one for b in other}
-    if links == between:
-        return (sides, None) if len(sides) > 1 else ([], None)
+    between: set[tuple[str, str]] = set()
+    for senders, receivers in permutations(sides, 2):
+        between.update(product(senders, receivers))
+    if len(sides) > 1 and links == between:
+        return sides, None
     if len(sides) == 2:
-        for deaf, (hears, says) in enumerate([(sides[0], sides[1]), (sides[1], sides[0])]):
-            if links == {(a, b) for a in says for b in hears}:
+        for deaf in (0, 1):
+            if links == set(product(sides[1 - deaf], sides[deaf])):
                 return sides, deaf
     return [], None
 
 
 def tell(events: Iterable[Event], engine: str, language: Language) -> list[Json]:
-    """Events for the page: when, about whom, of which kind, in words."""
+    """Convert events for the page, each with its time, kind, process and description."""
     return [
         {
             "time_ms": event["time_ms"],
-            # Text: more digits than a number has in a browser. Of an earlier boot it would be out of order.
+            # A string, since it exceeds JavaScript's precision. A time from an earlier boot would sort wrongly.
             "monotonic_ns": str(event["monotonic_ns"]) if is_of_this_boot(event) else "",
             "event": event["event"],
             "who": str(event.get("process") or event.get("node") or ""),

@@ -29,7 +29,11 @@ def fetch(seconds: float) -> float:
 
 
 def convert(seconds: float) -> float:
-    """Sleep, and sometimes fail. Raises: ValueError."""
+    """Sleep, and sometimes fail.
+
+    Raises:
+        ValueError: At random, so that the page has failures to show.
+    """
     time.sleep(seconds)
     if random.SystemRandom().random() < FAILS:
         raise ValueError("this happens now and then")
