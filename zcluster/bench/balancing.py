@@ -84,7 +84,11 @@ def policy_error(cluster: Cluster) -> str | None:
 
 
 def run_trial(settings: Settings, load: Load, on_progress: OnProgress | None = None) -> Trial:
-    """Measure the policy of these settings. Raises: what starting a cluster raises; failed tasks are counted."""
+    """Measure the policy of these settings.
+
+    Raises:
+        Exception: What starting a cluster raises; failed tasks are counted.
+    """
     with start_private(settings) as cluster, cluster.connect() as client:
         return Trial(settings.balance, run_mix(client, load, on_progress), policy_error(cluster))
 

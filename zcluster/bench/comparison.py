@@ -1,10 +1,10 @@
-"""Measurements side by side: what differs in their settings, ratios, and whether B is worse.
+"""Compare a measurement B with a baseline A: the settings that differ, the ratios, and whether B is worse.
 
 a file that `bench … -o` wrote  →  a list of runs  →  pairs of runs that are alike  →  ratios, B over A
 
 Two runs are comparable if they differ in at most one setting of the cluster, and not in the load or the machine.
 
-`engines` goes the same way with the engines that it has just measured.
+The module `engines` uses the same functions for the engines that it has just measured.
 """
 
 from __future__ import annotations
@@ -21,24 +21,25 @@ from zcluster.bench.report import PERCENTILES, TITLES, ms_text, variant_label
 from zcluster.config import decode_text, program
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import check_nesting, read_limited
+from zcluster.text.formatting import plural
 
 VERSION: Final = 1
 RESULT_BYTES_MAX: Final = 8 << 20
 MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s"))
-"""Versions are what a comparison is mostly about, and how long it was measured does not shift a figure."""
+"""Settings that never prevent a comparison: versions are its usual subject, and the duration changes no figure."""
 CLUSTER_SETTINGS: Final = ("engine", "nodes", "durability", "transport", "balance", "workers")
 """A difference in one of these is the subject of a comparison. With two, a ratio has no single cause."""
 OF_TASKS_ONLY: Final = frozenset(("balance", "workers"))
 THROUGHPUT: Final = "throughput_per_s"
 FIGURES: Final = (THROUGHPUT, *PERCENTILES)
 JUDGED: Final = (THROUGHPUT, "p50", "p99")
-"""Not the rarer percentiles: they are chance, unless the run was long."""
+"""The figures that decide whether B is worse. The rarer percentiles are mostly noise, unless the run was long."""
 FAILURES_ADDED_MAX: Final = 0.01
 """A run is worse if this share of its requests fails in addition. Its p99 then leaves out its worst requests."""
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """Microseconds."""
+    """The latency percentiles of a run, in microseconds."""
 
     p50: float
     p90: float
@@ -70,8 +71,10 @@ class Run(msgspec.Struct, frozen=True):
         return tuple(str(conditions.get(name)) for name in CLUSTER_SETTINGS)
 
     def figure(self, name: str) -> float:
-        """One of FIGURES: operations a second, or microseconds."""
-        return self.throughput_per_s if name == THROUGHPUT else float(getattr(self.latency_us, name))
+        """Return one of FIGURES: the throughput in operations per second, or a latency in microseconds."""
+        if name == THROUGHPUT:
+            return self.throughput_per_s
+        return float(getattr(self.latency_us, name))
 
     def conditions(self) -> dict[str, Any]:
         """Return all that the figures depend on."""
@@ -92,7 +95,7 @@ class _Curve(msgspec.Struct, frozen=True):
 
 
 class _File(msgspec.Struct, frozen=True):
-    """On top is a run. A sweep has `steps` too, and a comparison has `engines`, `policies` or `curves`."""
+    """A result file. It is also a `Run`. A sweep adds `steps`, and a comparison `engines`, `policies` or `curves`."""
 
     version: int
     settings: dict[str, Any]
@@ -130,7 +133,12 @@ def run_of(result: Result) -> Run:
 
 
 def read_saved(path: Path) -> Saved:
-    """Read a result file. Raises: InvalidInput, for a file that is no result; OSError."""
+    """Read a result file.
+
+    Raises:
+        InvalidInput: Raised for a file that is no result.
+        OSError: A system call failed.
+    """
     with open(path, "rb") as file:
         raw = read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result")
     try:
@@ -142,8 +150,13 @@ def read_saved(path: Path) -> Saved:
                 f"{path} has format version {found.version}, but this zcluster reads {VERSION}; measure again"
             )
         curves = list(found.curves.values()) or [_Curve(found.settings, found.steps)]
-        runs = [run for curve in curves for run in curve.runs()]
-        runs = runs or [*found.engines.values(), *found.policies.values()] or [msgspec.json.decode(data, type=Run)]
+        runs = []
+        for curve in curves:
+            runs += curve.runs()
+        if not runs:
+            runs = [*found.engines.values(), *found.policies.values()]
+        if not runs:
+            runs = [msgspec.json.decode(data, type=Run)]
         return Saved(runs, found.error.get("message", ""))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
@@ -154,7 +167,10 @@ def read_saved(path: Path) -> Saved:
 def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
     """Pair the runs that are most alike, by the first rule that tells all runs of a file apart and finds a pair.
 
-    A run without a counterpart is left out. Raises: InvalidInput, if none has one.
+    A run without a counterpart is left out.
+
+    Raises:
+        InvalidInput: If none has one.
     """
     varying = [*_varying(a), *_varying(b)]
     likenesses: tuple[Callable[[Run], object], ...] = (
@@ -166,7 +182,8 @@ def pair_runs(a: Sequence[Run], b: Sequence[Run]) -> list[Pair]:
         lambda run: None,
     )
     for likeness in likenesses:
-        left, right = ({likeness(run): run for run in runs} for runs in (a, b))
+        left = {likeness(run): run for run in a}
+        right = {likeness(run): run for run in b}
         common = [key for key in left if key in right]
         if common and len(left) == len(a) and len(right) == len(b):
             return [Pair(left[key], right[key]) for key in common]
@@ -212,10 +229,12 @@ def forbidding(found: Mapping[str, object]) -> list[str]:
 
 
 def differences(pairs: Sequence[Pair]) -> dict[str, tuple[Any, Any]]:
-    """Of each setting that is not the same in a pair: (A's, B's); None where it is not known."""
+    """Map each setting that differs within a pair to its values in A and B. An unknown value is None."""
     found: dict[str, tuple[Any, Any]] = {}
-    for a, b in ((pair.a.conditions(), pair.b.conditions()) for pair in pairs):
-        for name in [*a, *(name for name in b if name not in a)]:
+    for pair in pairs:
+        a = pair.a.conditions()
+        b = pair.b.conditions()
+        for name in a | b:
             if a.get(name) != b.get(name):
                 found.setdefault(name, (a.get(name), b.get(name)))
     return found
@@ -225,9 +244,11 @@ def difference_lines(found: dict[str, tuple[Any, Any]]) -> list[str]:
     """Describe the settings that differ, to be shown before the ratios; empty if none does."""
 
     def named(names: list[str]) -> str:
-        return ", ".join(
-            f"{name} {' / '.join('-' if value is None else f'{value}' for value in found[name])}" for name in names
-        )
+        settings = []
+        for name in names:
+            values = ["-" if value is None else f"{value}" for value in found[name]]
+            settings.append(f"{name} {' / '.join(values)}")
+        return ", ".join(settings)
 
     lines = []
     compared = compared_setting(found)
@@ -244,20 +265,28 @@ def difference_lines(found: dict[str, tuple[Any, Any]]) -> list[str]:
 
 
 def ratio(pairs: Sequence[Pair], name: str) -> float | None:
-    """B over A of one of FIGURES, the median over all pairs; None where no pair has one. No throughput is a figure, no
-    latency is none.
+    """Return the median over all pairs of B divided by A, for one of FIGURES, or None if no pair has both.
+
+    A run of B without any success has a throughput of 0, which counts, but it has no latency.
     """
-    measured = [pair for pair in pairs if pair.a.operations and (pair.b.operations or name == THROUGHPUT)]
-    both = [(pair.a.figure(name), pair.b.figure(name)) for pair in measured]
-    ratios = [b / a for a, b in both if a and (b or name == THROUGHPUT)]
-    return median(ratios) if ratios else None
+    quotients = []
+    for a, b in pairs:
+        if not a.operations or not a.figure(name):
+            continue
+        if name == THROUGHPUT or (b.operations and b.figure(name)):
+            quotients.append(b.figure(name) / a.figure(name))
+    if not quotients:
+        return None
+    return median(quotients)
 
 
 def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
-    """A sentence for each judged figure in which B is worse than A by more than `tolerance` (0.1: a tenth). Of several
-    pairs of a cluster the median counts: single steps of a sweep are short, and chance.
+    """Return a sentence for each judged figure in which B is worse than A by more than `tolerance` (0.1 is 10 %).
 
-    Raises: InvalidInput, where the settings forbid a judgement, or A has nothing to be judged by.
+    Of several pairs of one cluster the median counts, because the single steps of a sweep are short and noisy.
+
+    Raises:
+        InvalidInput: The settings differ too much for a judgement, or no request succeeded in A.
     """
     forbids = forbidding(differences(pairs))
     if forbids:
@@ -271,7 +300,7 @@ def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
             raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
         for name in JUDGED:
             found = ratio(alike, name)
-            if found is not None and (found < 1 - tolerance if name == THROUGHPUT else found > 1 + tolerance):
+            if found is not None and _is_worse(name, found, tolerance):
                 worse.append(f"{label} {figure_title(name)}: {found:.2f} of A's".lstrip())
         failed_in_a = _failed_share([pair.a for pair in alike])
         failed_in_b = _failed_share([pair.b for pair in alike])
@@ -280,26 +309,38 @@ def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
     return worse
 
 
+def _is_worse(name: str, b_over_a: float, tolerance: float) -> bool:
+    if name == THROUGHPUT:
+        return b_over_a < 1 - tolerance
+    return b_over_a > 1 + tolerance
+
+
 def _failed_share(runs: Sequence[Run]) -> float:
     errors = sum(run.errors for run in runs)
     return errors / max(1, errors + sum(run.operations for run in runs))
 
 
 def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
-    """Rows of a table, the header first. One pair: a line a figure. Several: a line a pair, with what is judged."""
+    """Return a table's rows, header first: one per figure for a single pair, or else one per pair."""
     if len(pairs) == 1:
         a, b = pairs[0]
         rows = [[figure_title(name), *_cells(pairs[0], name)] for name in FIGURES]
-        callers = f"{a.callers:,} CALLER{'S' * (a.callers != 1)}" if a.callers == b.callers else ""
+        callers = ""
+        if a.callers == b.callers:
+            callers = plural(a.callers, "caller").upper()
         return [[callers, "A", "B", "B/A"], *rows, ["errors", f"{a.errors:,}", f"{b.errors:,}", ""]]
     groups = group_pairs(pairs)
     rows = []
     for label, alike in groups.items():
         for pair in alike:
-            cells = [cell for name in JUDGED for cell in _cells(pair, name)]
+            cells = []
+            for name in JUDGED:
+                cells += _cells(pair, name)
             rows.append([label, f"{pair.a.callers:,}", *cells, f"{pair.a.errors:,}", f"{pair.b.errors:,}"])
         if len(alike) > 1:
-            medians = [cell for name in JUDGED for cell in ("", "", _ratio_text(ratio(alike, name)))]
+            medians = []
+            for name in JUDGED:
+                medians += ["", "", _ratio_text(ratio(alike, name))]
             rows.append([label, "median", *medians, "", ""])
     header = ["CLUSTER", "CALLERS"]
     for name in JUDGED:
@@ -311,13 +352,17 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
 
 
 def figure_title(name: str) -> str:
-    return "operations/s" if name == THROUGHPUT else f"{TITLES.get(name, name)} ms"
+    if name == THROUGHPUT:
+        return "operations/s"
+    return f"{TITLES.get(name, name)} ms"
 
 
 def figure_text(run: Run, name: str) -> str:
     if not run.operations:
         return "-"
-    return f"{run.figure(name):,.0f}" if name == THROUGHPUT else ms_text(run.figure(name))
+    if name == THROUGHPUT:
+        return f"{run.figure(name):,.0f}"
+    return ms_text(run.figure(name))
 
 
 def _cells(pair: Pair, name: str) -> list[str]:
@@ -329,8 +374,10 @@ def _ratio_text(value: float | None) -> str:
 
 
 def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
-    """`alike`: no setting differs that shifts the figures. `differences`: setting -> [A's, B's]. `ratio`: B over A, the
-    median over all `runs`.
+    """Return the JSON form of a comparison.
+
+    `alike` says that no setting differs that affects the figures. `differences` maps settings to their values in A and
+    B. `ratio` has B divided by A, as the median over all `runs`.
     """
     found = differences(pairs)
     return {
@@ -343,7 +390,7 @@ def comparison_to_json(pairs: Sequence[Pair]) -> dict[str, Any]:
 
 
 def ratios(pairs: Sequence[Pair]) -> dict[str, Any]:
-    """Of all FIGURES, in the form of `report.to_json`."""
+    """Return the ratios of all FIGURES, laid out as in `report.to_json`."""
     found = {name: ratio(pairs, name) for name in FIGURES}
     rounded = {name: None if value is None else round(value, 4) for name, value in found.items()}
     return {THROUGHPUT: rounded.pop(THROUGHPUT), "latency_us": rounded}

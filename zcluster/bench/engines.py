@@ -45,7 +45,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     kills: int = 0
 
     def check(self) -> Plan:
-        """Everything that can be wrong is found before a cluster is started. Raises: InvalidInput."""
+        """Check the plan before any cluster is started, and return it.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         if not 1 <= self.rounds <= ROUNDS_MAX:
             raise InvalidInput(f"rounds must be from 1 to {ROUNDS_MAX}, not {self.rounds}")
         if not 0 <= self.kills <= KILLS_MAX:
@@ -60,7 +64,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_plan(engine: str, given: dict[str, Any], **rest: Any) -> Plan:
-    """A checked plan for "raft", "paxos" or "both" and the settings that were `given`. Raises: InvalidInput."""
+    """Return a checked plan for the engine "raft", "paxos" or "both", with the `given` settings.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     settings = make_settings(**{name: value for name, value in given.items() if value is not None}, workers=0)
     return Plan(engines=ENGINES if engine == BOTH else (engine,), settings=settings, **rest).check()
 
@@ -73,7 +81,7 @@ class Measured:
         self.outages: list[Outage] = []
 
     def result(self) -> Result:
-        """All complete rounds as one; there must be at least one."""
+        """Merge all complete rounds into one result. There must be at least one."""
         return median_result(self.results)
 
     @property
@@ -82,9 +90,10 @@ class Measured:
 
 
 def median_result(results: Sequence[Result]) -> Result:
-    """Several runs of the same load as one: operations, errors, seconds and unsent requests are added up, `max` is the
-    largest; throughput, percentiles and the generator's share are medians over the runs, each on its own. Runs
-    that completed nothing have no figures, so they are left out of the medians.
+    """Merge several runs of the same load into one result.
+
+    Operations, errors, seconds and unsent requests are added up, and `max` is the largest. Throughput, each percentile
+    and the generator's processor share are medians over the runs that completed a request.
     """
     assert results
     if len(results) == 1:
@@ -119,13 +128,13 @@ class Watcher(Protocol):
     """Is told how it goes on."""
 
     def starts(self, number: int, engine: str) -> OnProgress:
-        """Round `number` (from 1) of that engine; returns what is to be called with the load's progress."""
+        """Report that an engine's round `number` (from 1) starts. Return the callback for the load's progress."""
 
     def measured(self, number: int, engine: str, result: Result, seconds: float) -> None:
-        """`seconds`: that the round has taken so far, the start of its cluster included."""
+        """Report a round's result. `seconds` is its duration so far, including the start of its cluster."""
 
     def killed(self, number: int, engine: str, kill: int, outage: Outage) -> None:
-        """The leader, for the time `kill` (from 1) in this round."""
+        """Report the outage after kill number `kill` (from 1) of the leader in this round."""
 
 
 def order_of(engines: tuple[str, ...], number: int) -> tuple[str, ...]:
@@ -149,7 +158,8 @@ def start_private(settings: Settings) -> AbstractContextManager[Any]:
 def run_rounds(plan: Plan, measured: dict[str, Measured], watcher: Watcher, start: Start = start_private) -> None:
     """Do what is planned. What was measured goes into `measured` at once: however this ends, it is there.
 
-    Raises: what starting a cluster raises; failed requests are counted.
+    Raises:
+        Exception: What starting a cluster raises; failed requests are counted.
     """
     for number in range(1, plan.rounds + 1):
         for engine in order_of(plan.engines, number):
@@ -174,7 +184,7 @@ def _run_round(plan: Plan, number: int, engine: str, into: Measured, watcher: Wa
 
 
 def to_json_of(measured: Measured) -> dict[str, Any]:
-    """One engine: the keys of every `bench kv --json`, those of each round under `rounds`, and `failover`, if any."""
+    """Return one engine's JSON: the keys of `bench kv --json`, the single `rounds`, and any `failover`."""
     encoded = to_json(measured.result()) | {"rounds": [to_json(result) for result in measured.results]}
     if measured.outages:
         encoded["failover"] = {
@@ -203,7 +213,7 @@ def both_to_json(plan: Plan, measured: Mapping[str, Measured]) -> dict[str, Any]
 
 
 def engine_ratios(engines: tuple[str, ...], measured: Mapping[str, Measured]) -> dict[str, Any]:
-    """Of throughput, of each percentile, and of the recovery after a kill: the last engine's over the first one's."""
+    """Divide the last engine's throughput, percentiles and recovery time by those of the first engine."""
     of = f"{engines[-1]}/{engines[0]}"
     first, last = (measured.get(engine) for engine in (engines[0], engines[-1]))
     if first is None or last is None or not first.results or not last.results:
@@ -229,7 +239,7 @@ def conditions_line(plan: Plan, measured: Mapping[str, Measured]) -> str:
 
 
 def engine_table(plan: Plan, measured: Mapping[str, Measured]) -> list[list[str]]:
-    """Rows of a table, the header first: a line a figure, a column an engine, and the last one over the first."""
+    """Return a table's rows, header first: a row per figure, a column per engine, and their ratio."""
     there = {engine: each for engine, each in measured.items() if each.results}
     results = [each.result() for each in there.values()]
     ratio = engine_ratios(plan.engines, measured)
@@ -256,7 +266,7 @@ def _range(results: list[Result]) -> str:
 
 
 def recovery_text(measured: Measured) -> str:
-    """Median and range of the time without service after a SIGKILL of the leader.
+    """Format the median and range of the time without service after a SIGKILL of the leader.
 
     >>> recovery_text(Measured())
     '-'

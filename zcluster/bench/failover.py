@@ -61,7 +61,7 @@ GAP_MS = 0.5
 
 
 def kill_leader(cluster: Any, client: Any, load: Load, work: KvWork) -> Outage:
-    """SIGKILL to the node that leads; afterwards it is started again, and this returns when all are healthy."""
+    """Kill the leader under load, and measure the outage. Then restart it, and wait until all are healthy."""
     leader = cluster.wait_leader()
     load = msgspec.structs.replace(load, duration_s=BEFORE_S + AFTER_S, warmup_s=0.0, gap_ms=GAP_MS)
     outage = asyncio.run(strike_under_load(client, load, work, BEFORE_S, leader.kill))
@@ -75,7 +75,7 @@ UNDER_WAY_NS: Final = 100_000_000
 
 
 def outage_ms(gaps: Sequence[tuple[int, int]], fault_ns: int) -> float:
-    """How long after `fault_ns` there was service again: the end of the longest gap that the fault can have made.
+    """Return the time from `fault_ns` to the end of the longest gap in service that the fault can have caused.
 
     Not the first gap, because answers that were under way arrive just after the fault; and none that begins later than
     those, because a short outage must not be confused with some other stall of the run.

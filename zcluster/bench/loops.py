@@ -1,9 +1,9 @@
 """Closed and open loops: N asyncio callers in this one process, each with one request outstanding.
 
     closed    a caller sends its next request when the last was answered
-    open      request i is meant for start + i / rate; whichever caller is free takes it, late or not
+    open      request i is due at start + i / rate; whichever caller is free takes it, late or not
 
-A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: meant to be sent)
+A run is warm-up, then the measured window. A request belongs to the window if it was sent (open loop: was due)
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
 failed, if it hangs for ANSWER_S).
 
@@ -40,7 +40,7 @@ Operation = Callable[[], Awaitable[object]]
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """One line of a running measurement: the last second or so. `sampled` percentiles, in microseconds."""
+    """A progress report for about the last second. Its percentiles come from a sample of the requests."""
 
     elapsed_s: float
     operations: int
@@ -52,11 +52,16 @@ class Progress(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """One run. `latency` is what a user waits: in an open loop from the intended send time (response time); `service`
-    is from the actual send, and only the open loop has it. `unsent`: requests of an open loop that were due but never
-    sent, because the system did not keep up; they count in `latency` with the time they had waited at the end.
-    `gaps`: (begin, end) of stretches without any success that were at least as long as asked for, CLOCK_MONOTONIC ns.
-    `median_per_s`: the throughput, where several runs were made one.
+    """The result of one run.
+
+    Attributes:
+        latency: The time that a user waits. In an open loop it counts from the intended send time.
+        service: The time from the actual send. Only an open loop has it.
+        unsent: The requests of an open loop that were due but never sent, because the system did not keep up. They
+            count in `latency` with the time that they had waited at the end.
+        generator_cpu: The share of a core that the process generating the load used.
+        gaps: The (begin, end) of each stretch of at least `Load.gap_ms` without a success, in monotonic nanoseconds.
+        median_per_s: The throughput, if this result merges several runs.
     """
 
     kind: str
@@ -78,7 +83,9 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     def throughput_per_s(self) -> float:
         if self.median_per_s:
             return self.median_per_s
-        return self.operations / self.seconds if self.seconds > 0 else 0.0
+        if self.seconds <= 0:
+            return 0.0
+        return self.operations / self.seconds
 
 
 OnProgress = Callable[[Progress], None]
@@ -137,12 +144,15 @@ class _Run:
         self.last_success = now
 
     def progress(self, now: int) -> Progress:
-        """The stretch since the last call. Percentiles from a sample: sorting everything would stall the load."""
+        """Summarize the time since the last report. It samples the latencies: sorting all would stall the load."""
         count = len(self.latency) - self._reported_count
-        recent = self.latency.samples[-count:] if count else self.latency.samples[:0]
+        recent = self.latency.samples[:0]
+        if count:
+            recent = self.latency.samples[-count:]
         sample = sorted(recent[:: max(1, len(recent) // _PROGRESS_SAMPLES)]) or [0]
         seconds = max(1, now - self._reported) / 1e9
-        self._reported, self._reported_count = now, len(self.latency)
+        self._reported = now
+        self._reported_count = len(self.latency)
         return Progress(
             elapsed_s=(now - self.begin) / 1e9,
             operations=len(self.latency),
@@ -180,17 +190,19 @@ class _Run:
         )
 
     def slot_time(self, slot: int) -> int:
+        """Return the time at which an open loop should send its request number `slot`."""
         assert self.load.rate is not None
         return self.started + int(slot * 1e9 / self.load.rate)
 
     def _count_unsent(self) -> int:
-        """Requests that were due before the end and never sent; each has waited from its time to the end."""
+        """Count the requests that were due but never sent, and record their waits until the end as latencies."""
         if self.load.rate is None:
             return 0
-        slot, unsent = self.next_slot, 0
-        while (meant := self.slot_time(slot)) < self.end:
-            if meant >= self.begin:
-                self.latency.add(self.end - meant)
+        slot = self.next_slot
+        unsent = 0
+        while (due := self.slot_time(slot)) < self.end:
+            if due >= self.begin:
+                self.latency.add(self.end - due)
                 self.latency.bound(1)
                 unsent += 1
             slot += 1
@@ -198,7 +210,11 @@ class _Run:
 
 
 async def _closed_caller(run: _Run, operation: Operation) -> None:
-    now, add, begin, succeeded = time.perf_counter_ns, run.latency.add, run.begin, run.succeeded
+    """Send one request after the other until the run ends. The loop uses local names, for speed."""
+    now = time.perf_counter_ns
+    add = run.latency.add
+    begin = run.begin
+    succeeded = run.succeeded
     while (start := now()) < run.end:
         try:
             await operation()
@@ -213,15 +229,18 @@ async def _closed_caller(run: _Run, operation: Operation) -> None:
 
 
 async def _open_caller(run: _Run, operation: Operation) -> None:
+    """Take the next slot of the schedule, wait for its time and send its request, until the run ends."""
     now = time.perf_counter_ns
-    service, task = run.service, asyncio.current_task()
+    service = run.service
+    task = asyncio.current_task()
     assert service is not None
     while now() < run.end:
-        meant = run.slot_time(run.next_slot)
-        if meant >= run.end:
+        due = run.slot_time(run.next_slot)
+        if due >= run.end:
             return
         run.next_slot += 1
-        if (wait := meant - now()) > 0:
+        wait = due - now()
+        if wait > 0:
             run.sleeping.add(task)
             await asyncio.sleep(wait / 1e9)
             run.sleeping.discard(task)
@@ -229,12 +248,12 @@ async def _open_caller(run: _Run, operation: Operation) -> None:
         try:
             await operation()
         except Error as error:
-            run.failed(error, meant >= run.begin)
+            run.failed(error, due >= run.begin)
             continue
         done = now()
         run.succeeded(done)
-        if meant >= run.begin:
-            run.latency.add(done - meant)
+        if due >= run.begin:
+            run.latency.add(done - due)
             service.add(done - start)
 
 
@@ -265,7 +284,7 @@ async def drive(
     observer = asyncio.create_task(_observe(run, on_progress))
     callers = [asyncio.create_task(caller(run, operation)) for _ in range(load.callers)]
     work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
-    observer.add_done_callback(lambda _: work.cancel())  # it never ends by itself: `on_progress` wants no more
+    observer.add_done_callback(lambda _: work.cancel())  # the observer ends only if `on_progress` raises
     try:
         limit = asyncio.timeout((run.end - run.started) / 1e9 + ANSWER_S)
         try:
@@ -292,20 +311,22 @@ async def drive(
 async def _drain(run: _Run, callers: list[asyncio.Task[None]]) -> None:
     """Send no more requests, and wait for the answers to those that were sent."""
     run.end = 0
-    if busy := [each for each in callers if each not in run.sleeping]:
+    busy = [caller for caller in callers if caller not in run.sleeping]
+    if busy:
         await asyncio.wait(busy, timeout=DRAIN_S)
 
 
 def run_blocking(
     kind: str, load: Load, operation: Callable[[], object], settings: dict[str, Any], on_progress: OnProgress | None
 ) -> Result:
-    """A closed loop with one caller in the calling thread, over the blocking flavour of the API."""
+    """Run a closed loop with one caller in the calling thread, for operations of the blocking API."""
     run = _Run(load.check())
     now = time.perf_counter_ns
     processor_started = False
     while (start := now()) < run.end:
         if not processor_started and start >= run.begin:
-            processor_started, run.processor_s = True, time.process_time()
+            processor_started = True
+            run.processor_s = time.process_time()
         try:
             operation()
         except (Error, TimeoutError) as error:
@@ -323,13 +344,13 @@ def run_blocking(
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:
-    """`select` waits with microseconds; `epoll` rounds up to whole milliseconds, which an open loop would measure."""
+    """Create an event loop on `select`. `epoll` rounds waits up to milliseconds, which an open loop would measure."""
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
 
 
 def run_load(
     kind: str, load: Load, operation: Operation, settings: dict[str, Any], on_progress: OnProgress | None = None
 ) -> Result:
-    """`drive` in an event loop of its own."""
+    """Run `drive` in a new event loop."""
     with asyncio.Runner(loop_factory=_event_loop if load.rate is not None else None) as runner:
         return runner.run(drive(kind, load, operation, settings, on_progress))

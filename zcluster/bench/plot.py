@@ -88,7 +88,7 @@ class Ticks(NamedTuple):
 
 
 def ticks(low: float, high: float) -> list[float]:
-    """1, 2, 5, 10, … from the last one not above `low` to the first one not below `high`; at least two.
+    """Return at least two axis ticks of the series 1, 2, 5, 10, … that just cover `low` to `high`.
 
     >>> ticks(3, 40), ticks(0.5, 0.5)
     ([2.0, 5.0, 10.0, 20.0, 50.0], [0.5, 1.0])

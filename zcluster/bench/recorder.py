@@ -39,7 +39,7 @@ class Summary(msgspec.Struct, frozen=True):
 
 
 def bucket_of(value: int) -> int:
-    """Index of the bucket that holds `value` (0 <= value < 2**63)."""
+    """Return the index of the histogram bucket that holds `value` (0 <= value < 2**63)."""
     if value < _LINEAR:
         return value
     shift = value.bit_length() - (_BITS + 1)
@@ -47,7 +47,7 @@ def bucket_of(value: int) -> int:
 
 
 def bucket_top(index: int) -> int:
-    """The largest value that bucket `index` holds."""
+    """Return the largest value that the bucket `index` holds."""
     if index < _LINEAR:
         return index
     shift = index // _PER_OCTAVE - 1
@@ -72,7 +72,7 @@ class Recorder:
         return self._folded + len(self.samples)
 
     def bound(self, count_max: int = SLICE) -> None:
-        """Fold what is too much to keep, at most `count_max` samples: so that a load never waits long for it.
+        """Move excess samples into the histogram, at most `count_max` at a time so that the load never waits long.
 
         Call it some twenty times a second.
         """
@@ -96,7 +96,7 @@ class Recorder:
         self._max = max(self._max, *folding)
 
     def percentiles_ns(self, shares: tuple[float, ...]) -> list[int]:
-        """The nearest-rank percentile for each share (0 < share <= 1), ascending shares; 0 where nothing was recorded.
+        """Return the nearest-rank percentile for each of the ascending shares in (0, 1], or 0 without samples.
 
         >>> recorder = Recorder()
         >>> for value in range(1, 101):

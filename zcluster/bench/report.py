@@ -42,7 +42,10 @@ class Objective(msgspec.Struct, frozen=True):
 
 
 def parse_objective(text: str) -> Objective:
-    """An objective from text such as `p99=20ms`, `p99.9=1s`, `max=500us`. Raises: InvalidInput.
+    """Parse a latency objective such as `p99=20ms`, `p99.9=1s` or `max=500us`.
+
+    Raises:
+        InvalidInput: The input is invalid.
 
     >>> parse_objective("p99.9=1.5ms")
     Objective(percentile='p999', limit_us=1500.0, text='p99.9=1.5ms')
@@ -57,7 +60,7 @@ def parse_objective(text: str) -> Objective:
 
 
 def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
-    """One sentence for each objective that was missed.
+    """Return one sentence for each objective that was missed.
 
     Nothing measured misses every objective. Failed requests have no latency, so an objective is also missed if their
     share exceeds SHARE_BEYOND.
@@ -131,7 +134,7 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
 
 
 def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> str:
-    """One line with every setting that a reader needs to judge the figures.
+    """Return one line with every setting that a reader needs to judge the figures.
 
     Args:
         callers: their number; as text where there are several.
@@ -158,7 +161,7 @@ def progress_line(progress: Progress) -> str:
 
 
 def table(result: Result) -> str:
-    """The figures: a line a kind of latency, in milliseconds, and one line for the rest."""
+    """Format a result: one line for each kind of latency, in milliseconds, and one for the other figures."""
     if not result.operations:
         return f"no result: no request was completed · errors {result.errors:,}"
     lines = [" " * 10 + "".join(f"{TITLES.get(name, name):>9}" for name in PERCENTILES) + "   ms"]
@@ -179,7 +182,7 @@ def table(result: Result) -> str:
 
 
 def to_json(result: Result) -> dict[str, Any]:
-    """The object that programs rely on: PROMISED, and what may grow."""
+    """Return a result's JSON object. Programs can rely on the keys in PROMISED; others may be added."""
     encoded = {
         "kind": result.kind,
         "mode": result.mode,
@@ -205,6 +208,10 @@ def _percentiles(summary: Summary) -> dict[str, float]:
 
 
 def ms_text(us: float) -> str:
-    """Microseconds as milliseconds with about three figures."""
+    """Format microseconds as milliseconds, with about three significant digits."""
     ms = us / 1000
-    return f"{ms:.2f}" if ms < 10 else f"{ms:.1f}" if ms < 100 else f"{ms:.0f}"
+    if ms < 10:
+        return f"{ms:.2f}"
+    if ms < 100:
+        return f"{ms:.1f}"
+    return f"{ms:.0f}"

@@ -30,7 +30,11 @@ class StreamWork(msgspec.Struct, frozen=True, kw_only=True):
     batch: int = 100
 
     def check(self, record_bytes_max: int) -> StreamWork:
-        """Raises: InvalidInput, if every append would be refused."""
+        """Check the sizes against the cluster's limits, and return this work.
+
+        Raises:
+            InvalidInput: Every append would be refused.
+        """
         if not 0 <= self.record_size <= record_bytes_max:
             raise InvalidInput(f"value size must be from 0 to {record_bytes_max}, the cluster's record_bytes_max")
         batch_max = max(1, min(BATCH_RECORDS_MAX, BATCH_BYTES_MAX // max(1, self.record_size)))
@@ -47,14 +51,20 @@ class StreamResult(NamedTuple):
 
 
 def stream_settings(client: Client, load: Load, work: StreamWork) -> dict[str, Any]:
-    """Return the settings that the figures of `run_streams` depend on. Raises: InvalidInput."""
+    """Return the settings that the figures of `run_streams` depend on.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     return run_settings(client, load, **msgspec.to_builtins(work.check(client.spec.settings.record_bytes_max)))
 
 
 def run_streams(client: Client, load: Load, work: StreamWork, on_progress: OnProgress | None = None) -> StreamResult:
     """Measure appends under a load, and then one reader. The stream is deleted at the end, also after Ctrl-C.
 
-    Raises: InvalidInput, and the errors of creating the stream. Failed appends are counted, not raised.
+    Raises:
+        InvalidInput: The load or the work is invalid.
+        Error: The stream cannot be created. Failed appends are counted, not raised.
     """
     settings = stream_settings(client, load.check(), work)
     generator = random.Random(1)

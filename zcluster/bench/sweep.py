@@ -1,11 +1,11 @@
 """A throughput-latency curve: closed loops of 1, 2, 4, … callers until throughput no longer grows.
 
-Closed, because each step is then a state that the system can be in for good: N requests are under way, never more. An
-open loop would need rates that are not known beforehand, and above what the system can do its latency only tells how
-long it was measured. The price: a stall is paid once by each caller, not by all who would have come meanwhile.
+The loops are closed, so that each step is a steady state with at most N requests in flight. An open loop would need
+rates that are not known beforehand, and above the system's capacity its latency would only reflect the length of the
+run. The drawback is that a stall delays one request of each caller, not all requests that would have arrived meanwhile.
 
-The *knee* is the step with the most throughput per latency (Kleinrock's "power"): as far as there, doubling the callers
-brings more throughput than waiting, in proportion. A curve whose last step still gained throughput has none.
+The *knee* is the step with the most throughput per latency (Kleinrock's "power"). Up to there, doubling the callers
+raises throughput by a larger factor than latency. A curve whose last step still gained throughput has no knee.
 
 `plot` draws curves, and `variants` measures several side by side.
 """
@@ -22,9 +22,10 @@ import msgspec
 from zcluster.bench.loops import Load, OnProgress, Result, run_load
 from zcluster.bench.report import PROMISED, ms_text, to_json
 from zcluster.bench.workload import KvWork, kv_settings, noop, prepared_operation, task_settings
+from zcluster.text.formatting import plural
 
 GROWTH_MIN: Final = 1.05
-"""Of the best throughput so far: a step that brings less has brought nothing that could not be chance."""
+"""A step counts as growth if it exceeds the best throughput so far by this factor. Less may be noise."""
 STEPS_WITHOUT_GROWTH: Final = 2
 
 
@@ -43,7 +44,11 @@ class Curve:
 
 
 def sweep_settings(client: Any, load: Load, work: KvWork | None) -> dict[str, Any]:
-    """Return the settings that the figures of `run_sweep` depend on. Raises: InvalidInput."""
+    """Return the settings that the figures of `run_sweep` depend on.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if work is None:
         return task_settings(client, load)
     return kv_settings(client, load, work)
@@ -56,10 +61,10 @@ def with_callers(load: Load, callers: int) -> Load:
 def run_sweep(
     client: Any, load: Load, work: KvWork | None, callers_max: int, on_progress: OnProgress | None = None
 ) -> Iterator[Result]:
-    """`run_steps` over the key-value store, or with no `work` over tasks that do nothing.
+    """Sweep the key-value store or, without `work`, tasks that do nothing. See `run_steps`.
 
     Args:
-        load: of each step, but for its callers.
+        load: The load of each step, except for its number of callers.
     """
     settings = sweep_settings(client, load, work)
     kind = "tasks" if work is None else "kv"
@@ -77,13 +82,18 @@ def run_steps(measure: Callable[[int], Result], callers_max: int) -> Iterator[Re
 
     Ends after STEPS_WITHOUT_GROWTH steps in a row that brought no more throughput, or one without any success.
     """
-    callers, best, idle = 1, 0.0, 0
-    while callers <= callers_max and idle < STEPS_WITHOUT_GROWTH:
+    callers = 1
+    best = 0.0
+    steps_without_growth = 0
+    while callers <= callers_max and steps_without_growth < STEPS_WITHOUT_GROWTH:
         result = measure(callers)
         yield result
         if not result.operations:
             return
-        idle = 0 if result.throughput_per_s > best * GROWTH_MIN else idle + 1
+        if result.throughput_per_s > best * GROWTH_MIN:
+            steps_without_growth = 0
+        else:
+            steps_without_growth += 1
         best = max(best, result.throughput_per_s)
         callers *= 2
 
@@ -109,8 +119,10 @@ def find_knee(steps: Sequence[Result]) -> Result | None:
 
 
 def curve_to_json(steps: Sequence[Result]) -> dict[str, Any]:
-    """`steps`: each as by `to_json`, without the settings, which they share. On top of these the keys of every
-    `bench --json`, for programs that know no others: those of the knee, or of the peak if there is no knee.
+    """Return the JSON form of one sweep.
+
+    `steps` has each step as `to_json` writes it, without the shared settings. The top level also has the keys that
+    every `bench --json` promises, with the figures of the knee, or of the peak if there is no knee.
     """
     knee = find_knee(steps)
     headline = to_json(knee or find_peak(steps))
@@ -135,7 +147,7 @@ STEP_TITLES: Final = f"{'callers':>7} {'operations/s':>13} {'p50 ms':>8} {'p99 m
 
 
 def step_line(step: Result) -> str:
-    """Below STEP_TITLES."""
+    """Format a step as a row of the table whose header is STEP_TITLES."""
     if not step.operations:
         return f"{step.callers:7,} {'no result':>13} {'-':>8} {'-':>8} {step.errors:7,}"
     latency = step.latency
@@ -170,6 +182,6 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
 
 
 def _figures(step: Result) -> str:
-    callers = f"{step.callers:,} caller{'s' * (step.callers != 1)}"
+    callers = plural(step.callers, "caller")
     waits = f"p50 {ms_text(step.latency.p50)}, p99 {ms_text(step.latency.p99)} ms"
     return f"{callers}: {step.throughput_per_s:,.0f}/s, {waits}"

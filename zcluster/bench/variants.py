@@ -54,7 +54,9 @@ def make_variants(choices: Mapping[str, Sequence[Any]], work: KvWork | None) -> 
     Args:
         choices: a setting's name -> its values, at least one.
         work: the workload that each cluster must accept; None for tasks.
-    Raises: InvalidInput.
+
+    Raises:
+        InvalidInput: The input is invalid.
     """
     varying = [name for name, values in choices.items() if len(values) > 1]
     combinations = list(itertools.islice(itertools.product(*choices.values()), VARIANTS_MAX + 1))
@@ -76,7 +78,9 @@ def run_variants(plan: Plan, curves: list[Curve], progress_of: Callable[[Curve],
     Args:
         curves: gets a curve for each variant, and each step at once, so that an interruption loses none.
         progress_of: called before a curve's cluster starts; returns the function that gets its load's progress.
-    Raises: the errors of starting a cluster. Failed requests are counted.
+
+    Raises:
+        Exception: The errors of starting a cluster. Failed requests are counted.
     """
     curves.extend(Curve(variant.label) for variant in plan.variants)
     with ExitStack() as opened:

@@ -55,7 +55,7 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.key_space, 10_000)
 
     def plan(self, prefix: str = "bench/") -> Iterator[tuple[str, bool]]:
-        """An endless sequence of (key, is a read), the same for the same seed."""
+        """Return an endless sequence of (key, whether to read it). The same seed gives the same sequence."""
         generator = random.Random(self.seed)
         return cycle(
             [
@@ -77,7 +77,7 @@ class AsyncKv(Protocol):
 
 
 def kv_operation(kv: AsyncKv, work: KvWork, prefix: str) -> Operation:
-    """One request of the workload, as a function to be called again and again."""
+    """Return a function that sends the workload's next request each time that it is called."""
     value = work.value()
     following = work.plan(prefix).__next__
     put, get, consistency = kv.put, kv.get, work.consistency
@@ -107,7 +107,11 @@ def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
 
 
 def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
-    """Return the settings that the figures of `run_kv` depend on, for its result. Raises: InvalidInput."""
+    """Return the settings that the figures of `run_kv` depend on, for its result.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
         check_fits(known, work)
@@ -115,7 +119,7 @@ def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
 
 
 def task_settings(client: Any, load: Load) -> dict[str, Any]:
-    """The same for `run_tasks`."""
+    """Return the settings that the figures of `run_tasks` depend on."""
     return run_settings(client, load, task="no-op")
 
 
@@ -133,7 +137,7 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
 
 
 def conditions() -> dict[str, Any]:
-    """The machine and the versions a figure depends on."""
+    """Return the facts of the machine and the versions that a figure depends on."""
     return {
         "cores": allowed_processors(),
         "python": platform.python_version(),
@@ -143,7 +147,11 @@ def conditions() -> dict[str, Any]:
 
 
 def check_fits(settings: Settings, work: KvWork) -> None:
-    """Raises: InvalidInput, where every single write would be refused for its size."""
+    """Check the benchmark's keys and values against the cluster's size limits.
+
+    Raises:
+        InvalidInput: Every write would be refused for its size.
+    """
     limit = settings.value_bytes_max
     if work.value_size > limit:
         raise InvalidInput(f"value size {work.value_size}: value_bytes_max of this cluster is {limit}")
@@ -155,7 +163,7 @@ def check_fits(settings: Settings, work: KvWork) -> None:
 
 
 def _connect(cluster: Any) -> tuple[Any, bool]:
-    """(client, is ours to close) for a client, a cluster's name or its directory."""
+    """Return a client for a client, name or directory, and whether the caller must close it."""
     if not isinstance(cluster, str | Path):
         return cluster, False
     from zcluster.api import connect
@@ -168,7 +176,10 @@ def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: On
 
     No existing key is touched, and those of the run are removed at its end, also after Ctrl-C.
 
-    Raises: InvalidInput, and what connecting raises. Failed requests are counted, not raised.
+
+    Raises:
+        InvalidInput: The load or the work is invalid.
+        Error: Connecting to the cluster failed. Failed requests are counted, not raised.
     """
     work = (work or KvWork()).check()
     load.check()
@@ -183,7 +194,7 @@ def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: On
 
 
 def noop() -> None:
-    """The task of `run_tasks`: what is measured is everything around it."""
+    """Do nothing. `run_tasks` submits this, and so measures only the overhead of a task."""
 
 
 def run_tasks(cluster: Any, load: Load, on_progress: OnProgress | None = None) -> Result:
