@@ -124,15 +124,21 @@ def run_chaos(
     judge_s: float = 60.0,
     watcher: Watcher | None = None,
 ) -> Outcome:
-    """Do faults to a healthy cluster for a while, and judge what clients of its own saw.
+    """Inject faults into a healthy cluster for a while, and check the history of clients that run meanwhile.
+
+    All faults have ended when this returns or raises.
 
     Args:
-        kinds: of `schedule.KINDS`.
-        rate: operations a second, of all callers.
-        history: where it is kept; None: nowhere, unless it is wrong or undecided.
-        judge_s: then the verdict is "undecided".
-    Raises: Degraded (not healthy at the beginning), Conflict (another run is under way), InvalidInput, and what the
-        cluster raises. All faults have ended then too.
+        kinds: The kinds of faults, from `schedule.KINDS`.
+        rate: The operations per second of all callers together.
+        history: The file for the history. With None, it is kept only if it is wrong or undecided.
+        judge_s: The time limit of the check, after which the verdict is "undecided".
+
+    Raises:
+        Degraded: The cluster is not healthy at the beginning.
+        Conflict: Another run is under way.
+        InvalidInput: An argument is invalid.
+        Error: An operation on the cluster failed.
     """
     chaos = Chaos(
         cluster,
@@ -210,12 +216,16 @@ class Chaos:
         return outcome
 
     def _tell(self, event: str, **facts: Any) -> None:
-        """The cluster's event file."""
+        """Append an event to the cluster's event file."""
         events.record(self.cluster.directory, event, **facts)
 
     @contextmanager
     def _alone(self) -> Iterator[None]:
-        """Two runs at once would take the majority away. Raises: Conflict."""
+        """Two runs at once would take the majority away.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+        """
         try:
             held = run_files.lock(self.cluster.directory / "run" / "chaos.lock")
         except Conflict:
@@ -236,7 +246,11 @@ class Chaos:
             time.sleep(LOOK_S)
 
     def _record(self, stream: TextIO, run_id: str) -> tuple[list[str], float]:
-        """Faults and callers. Returns: what is wrong afterwards, and how long it took, in seconds."""
+        """Run the callers under the faults, and record their history in `stream`.
+
+        Returns:
+            The problems that remain afterwards, and the duration in seconds.
+        """
         self._cluster_id = self.cluster.spec.cluster_id
         self._remove_keys()
         traffic = Traffic(
@@ -275,7 +289,11 @@ class Chaos:
         return self._finish(traffic), seconds
 
     def _finish(self, traffic: Traffic) -> list[str]:
-        """End everything that is under way. Returns: what is not as it should be."""
+        """End everything that is under way.
+
+        Returns:
+            What is not as it should be.
+        """
         with _uninterrupted():
             if self._stopped == TAKEN_DOWN:
                 return attempt(lambda: traffic.stop(abandon=True), "the end of the history may be missing")
@@ -336,7 +354,7 @@ class Chaos:
                 self._watcher.done(done)
 
     def _do(self, fault: Fault, done: Done, traffic: Traffic) -> None:
-        """One fault, from its beginning to its end."""
+        """Inject one fault, and end it when its time is over."""
         try:
             done.nodes = self._injector.find(fault)
             word = f"{self.cluster.spec.leader_word} " if fault.whom == (LEADER,) else ""
@@ -351,7 +369,11 @@ class Chaos:
         done.problem = done.problem or "; ".join(problems)
 
     def _check_there(self) -> None:
-        """Raises: _TakenDown; another cluster under the same name is not ours."""
+        """Check that the cluster of this run still exists.
+
+        Raises:
+            _TakenDown: It was stopped, or another cluster now has its name.
+        """
         if not self.cluster.running or self.cluster.spec.cluster_id != self._cluster_id:
             raise _TakenDown
 
@@ -389,7 +411,7 @@ class FaultInjector:
         self._network_touched = False
 
     def find(self, fault: Fault) -> list[str]:
-        """The nodes that a fault is for; without a leader, one that its number chooses."""
+        """Return the names of the nodes that a fault hits. Without a leader, the fault's number chooses one."""
         if fault.whom != (LEADER,):
             return list(fault.whom)
         try:
@@ -399,7 +421,11 @@ class FaultInjector:
             return [names[fault.number % len(names)]]
 
     def begin(self, fault: Fault, names: list[str]) -> None:
-        """Raises: Error."""
+        """Inject a fault into the named nodes.
+
+        Raises:
+            Error: The cluster refuses the fault, or cannot be reached.
+        """
         cluster, kind, selector = self._cluster, fault.kind, ",".join(names)
         limit_s = fault.lasts_s + LEFT_ALONE_S
         if kind in ("kill", "kill-all"):
@@ -424,7 +450,11 @@ class FaultInjector:
             cluster.isolate(names, direction=direction, seconds=limit_s)
 
     def end(self) -> list[str]:
-        """End everything that was begun. Returns: what did not work."""
+        """End everything that was begun.
+
+        Returns:
+            What did not work.
+        """
         cluster = self._cluster
         problems = []
         if self._paused:
@@ -443,7 +473,7 @@ class FaultInjector:
 
 
 def attempt(action: Callable[[], object], meaning: str) -> list[str]:
-    """Returns: nothing if it worked, else what that means and why."""
+    """Return nothing if it worked, else what that means and why."""
     try:
         action()
     except (Error, OSError) as error:

@@ -54,7 +54,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def describe(fault: Fault, nodes: Sequence[str]) -> str:
-    """In words, with the nodes that it met.
+    """Describe a fault in words, with the nodes that it has hit.
 
     >>> describe(Fault(1, 0.0, 2.0, "partition", ("leader",), "out"), ["leader n3"])
     'partition: leader n3 cannot send'
@@ -77,7 +77,10 @@ def describe(fault: Fault, nodes: Sequence[str]) -> str:
 
 
 def parse_kinds(text: str) -> tuple[str, ...]:
-    """Names with commas between. Raises: InvalidInput.
+    """Parse kinds of faults that are separated by commas.
+
+    Raises:
+        InvalidInput: The input is invalid.
 
     >>> parse_kinds("kill,slow")
     ('kill', 'slow')
@@ -92,10 +95,13 @@ def parse_kinds(text: str) -> tuple[str, ...]:
 
 
 def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
-    """Return the `kinds` that a cluster of this size supports. Raises: InvalidInput.
+    """Return the `kinds` that a cluster of this size supports.
 
     With one or two nodes, any kill or pause removes the majority and stops the service while it lasts. Two nodes have
     no minority that could be cut off.
+
+    Raises:
+        InvalidInput: The input is invalid.
     """
     usable = tuple(k for k in kinds if nodes > 2 or k in OF_PROCESSES or (nodes == 2 and k in ("slow", "flaky")))
     if not usable:
@@ -109,7 +115,11 @@ def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
 def draw_schedule(
     seed: int, nodes: Sequence[str], *, every_s: float, for_s: float, kinds: Sequence[str] = DEFAULT_KINDS
 ) -> list[Fault]:
-    """The same arguments give the same faults. Raises: InvalidInput."""
+    """Draw the faults of a run. The same arguments give the same faults.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if every_s < EVERY_S_MIN:
         raise InvalidInput(
             f"faults must be at least {EVERY_S_MIN:g} s apart, the time that an election takes, not {every_s:g} s"
@@ -149,7 +159,7 @@ def _draw_fault(draw: Random, number: int, at_s: float, lasts_s: float, kind: st
 
 
 def halves(nodes: Sequence[str], bridge: str) -> tuple[list[str], list[str]]:
-    """The two sides around a bridge; with it, each is a majority of an odd number of nodes.
+    """Split the nodes other than `bridge` into two sides. With the bridge, each is a majority of an odd number.
 
     >>> halves(["n1", "n2", "n3", "n4", "n5"], "n2")
     (['n1', 'n3'], ['n4', 'n5'])

@@ -100,7 +100,12 @@ class Traffic:
     def wait_progress(self, answers: int = 2, timeout: float = 30.0, *, callers: Sequence[int] | None = None) -> float:
         """Wait until each caller (or each one numbered in `callers`) has received `answers` more successful responses.
 
-        Returns: the seconds that it took. Raises: Timeout, or the exception that ended a caller.
+        Returns:
+            The seconds that it took.
+
+        Raises:
+            Timeout: A caller has too few responses after `timeout` seconds.
+            Exception: The exception that ended a caller.
         """
         chosen = range(len(self._threads)) if callers is None else callers
         began = time.monotonic()
@@ -118,7 +123,11 @@ class Traffic:
     def wait_writes(self, more: int, timeout: float) -> bool:
         """Wait until this many more writes are acknowledged.
 
-        Returns: whether that happened in time. Raises: the exception that ended a caller.
+        Returns:
+            Whether that happened in time.
+
+        Raises:
+            Exception: The exception that ended a caller.
         """
         with self._changed:
             goal = self.writes + more
@@ -138,7 +147,9 @@ class Traffic:
             final_reads: pass False if the cluster may be unable to respond.
             timeout: the time limit of each final read.
             abandon: the cluster is gone: do not wait for operations in flight, and skip the final reads.
-        Raises: the exception that ended a caller or a final read.
+
+        Raises:
+            Exception: The exception that ended a caller or a final read.
         """
         if self._stop.is_set():
             return
@@ -247,7 +258,11 @@ class _Caller:
         self._knows_revisions = True
 
     def act(self) -> bool:
-        """Run one operation. Returns: whether it was a write. Raises: Error."""
+        """Run one random operation, and return whether it was a write.
+
+        Raises:
+            Error: The operation failed, or its outcome is unknown.
+        """
         draw, timeout = self._draw, self._timeout_s
         key = draw.choice(self._keys)
         kind = draw.choices(self._kinds, self._weights)[0]
