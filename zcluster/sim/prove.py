@@ -121,7 +121,7 @@ def _spread(processes: int, wanted: Callable[[], Case | None], take: Callable[[O
 
 
 def _settle() -> None:
-    """Runs make many small objects that live long: looking for garbage less often saves a tenth of the time."""
+    """Collect garbage less often. Runs create many small, long-lived objects, so this saves a tenth of the time."""
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)
 

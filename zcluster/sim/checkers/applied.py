@@ -139,8 +139,12 @@ class AppliedLog:
         previous: Index | None,
         version: int = wire.VERSION,
     ) -> None:
-        """One replica has applied an entry, and is in `state` now. `previous`: the index of the frames it applied
-        before; None if it does not know (a checkpoint). `version`: of the cluster.
+        """Check an entry that one replica has applied. `WatchedMachine` calls this for each entry.
+
+        Args:
+            state: The replica's state after the entry.
+            previous: The index of the entry that it applied before, or None if it has just loaded a checkpoint.
+            version: The cluster version.
 
         Raises:
             Violation: A checked invariant does not hold.
@@ -540,7 +544,7 @@ class KeyValueModel(FrameModel):
         return self.read_meta(op[1])
 
     def read_meta(self, key: str) -> list[Any]:
-        """[revision, value]; [0, None]: there is no such key."""
+        """Return a key's [revision, value], or [0, None] if the key does not exist."""
         return [max(self.made[key], self.oldest), self.values[key]] if key in self.values else [0, None]
 
     def _append(self, index: Index, op: list[Any]) -> bytes:
@@ -621,7 +625,10 @@ class KeyValueModel(FrameModel):
         return self.ttls[lease].ms
 
     def _check_room(self, kind: type) -> None:
-        """Leases (int) and keys with a ttl (str) share the limit until cluster version 4, and its setting until 6."""
+        """Refuse a new lease (`kind` is int) or key with a ttl (`kind` is str) if the limit is reached.
+
+        The two kinds share the limit until cluster version 4, and its setting until version 6.
+        """
         most = self._settings.leases_max
         if kind is str and self.version >= SINCE[wire.OP_LIMITS]:
             most = self._ttl_keys_max
@@ -685,7 +692,7 @@ class KeyValueModel(FrameModel):
         return True
 
     def _end(self, lease: int | str, serial: int) -> bool:
-        """A key that was put again is another one."""
+        """End a lease or an expiring key, unless it is gone or was put again, which gives it another `serial`."""
         if lease not in self.ttls or self.ttls[lease].serial != serial:
             return False
         if isinstance(lease, str):
@@ -753,7 +760,7 @@ class KeyValueModel(FrameModel):
         return self._moments[first - 1 : end]
 
     def changed_between(self, prefix: str, after: int, up_to: int) -> list[tuple[str, bytes | None, int]]:
-        """(key, new value, revision) of all changes in (after, up_to] of keys with that prefix."""
+        """Return (key, new value, revision) for each change under `prefix` with a revision in (after, up_to]."""
         first = self.first_revision
         found = enumerate(self.changes[after - first : up_to - first], after + 1)
         return [(key, value, revision) for revision, (key, value) in found if key.startswith(prefix)]
@@ -761,7 +768,7 @@ class KeyValueModel(FrameModel):
     # -- what may have been seen --------------------------------------------------------------------------------------
 
     def seen_since(self, key: str, seen: Seen, low: Index, high: Index) -> Index | None:
-        """The first index in [low, high] after which a read of `key` gave this; None: it never did there."""
+        """Return the first index in [low, high] after which a read of `key` gives `seen`, or None."""
         indices = self._version_index.get(key)
         if indices is None:
             return low if seen in (None, [0, None]) else None
@@ -782,7 +789,7 @@ class KeyValueModel(FrameModel):
         return [0 if value is None else max(self._version_made[key][position], self.oldest), value]
 
     def together_since(self, pairs: Sequence[tuple[str, Seen]], low: Index, high: Index) -> Index | None:
-        """The first index in [low, high] after which all of these keys had these values at once."""
+        """Return the first index in [low, high] after which all these keys have these values, or None."""
         at, agreed, position = low, 0, 0
         while agreed < len(pairs):
             found = self.seen_since(*pairs[position], at, high)
@@ -793,7 +800,7 @@ class KeyValueModel(FrameModel):
         return at
 
     def page_since(self, op: Any, page: list[Any], low: Index, high: Index) -> Index | None:
-        """The first index in [low, high] after which a listing gives this page; `op`, `page`: see wire.OP_LIST."""
+        """Return the first index in [low, high] after which the wire.OP_LIST `op` gives `page`, or None."""
         _, prefix, after, count = op
         keys, values, more = page[0][::2], page[0][1::2], page[1]
         inside = [key for key in self._version_index if key.startswith(prefix) and (after is None or key > after)]
@@ -813,8 +820,10 @@ class KeyValueModel(FrameModel):
         return at
 
     def scan_since(self, op: Any, page: list[Any], low: Index, high: Index) -> Index | None:
-        """The first index in [low, high] with the revision of this page, if the page holds exactly the keys of its
-        range at that revision; `op`, `page`: see wire.OP_SCAN."""
+        """Return the first index in [low, high] that has the revision of a page of wire.OP_SCAN.
+
+        Return None if there is none, or if the page does not hold exactly the keys of its range at that revision.
+        """
         _, prefix, after, _, _, asked_revision, with_values = op
         content, cursor, revision = page[:3]
         moments = self._moments_between(low, high)
@@ -830,7 +839,7 @@ class KeyValueModel(FrameModel):
         return index if content == (pairs if with_values else len(pairs) // 2) else None
 
     def ttl_since(self, key: str, left_ms: int | None, low: Index, high: Index) -> Index | None:
-        """The first index in [low, high] at which the key can have had this much time left."""
+        """Return the first index in [low, high] at which the key can have had `left_ms` to live, or None."""
         for moment in self._moments_between(low, high):
             ttl_ms = moment.ttls_ms.get(key)
             if ttl_ms == left_ms or (ttl_ms is not None and left_ms is not None and 0 <= left_ms <= ttl_ms):

@@ -171,7 +171,7 @@ class PaxosCheckers(Checkers):
             )
 
     def _check_opened(self, replica: ReplicaId, core: Core) -> None:
-        """Phase 1 is complete, behind whatever changes it found."""
+        """Check a proposer once per ballot, when it has completed phase 1 and the changes of members that it found."""
         term, slots, proposer = core.term, core.log, core.leadership
         assert isinstance(slots, Slots)
         if not isinstance(proposer, Proposer) or not proposer.opening or term in self._open:
@@ -189,7 +189,7 @@ class PaxosCheckers(Checkers):
                 )
 
     def _held(self, replica: ReplicaId, slots: Slots, index: Index) -> Entry | None:
-        """The value that a replica holds in a slot, in memory or on disk."""
+        """Return the entry that a replica holds in a slot, in memory or on disk, or None."""
         if index > slots.stored_index:
             return slots.get(index)
         return self.with_data(replica, index, slots.term(index) or 0)
@@ -208,7 +208,7 @@ class PaxosCheckers(Checkers):
         model.committed = after.commit_index
 
     def _choose(self, replica: ReplicaId, core: Core, entry: Entry) -> None:
-        """The first replica calls the slot chosen."""
+        """Check an entry when the first replica reports it as chosen."""
         index, deciding = entry.index, self.configurations.in_force(entry.index)
         needed = accept_quorum_size(len(deciding.voters), deciding.accept_quorum)
         mask = sum(1 << voter for voter in deciding.voters)
@@ -269,11 +269,11 @@ class ChosenConfigurations(Configurations):
         self._new: list[tuple[ReplicaId, Entry]] = []
 
     def proposed(self, replica: ReplicaId, entry: Entry) -> None:
-        """The first time that this slot gets a value under this ballot."""
+        """Note that a slot gets a value under a ballot for the first time. `check_proposed` checks it later."""
         self._new.append((replica, entry))
 
     def check_proposed(self, highest: Index) -> None:
-        """At the end of the turn, when all that it has chosen is known: all up to `highest`.
+        """Check the proposals of a turn at its end, when all slots up to `highest` are known to be chosen.
 
         Raises:
             Violation: A checked invariant does not hold.

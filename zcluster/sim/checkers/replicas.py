@@ -140,7 +140,10 @@ class Checkers:
         members.append(self.configurations.written(replica, entry, members.current))
 
     def _match(self, replica: ReplicaId, entry: Entry, previous_term: Term | None) -> None:
-        """`previous_term`: None where this replica does not know it (in front of what it has read from its disk)."""
+        """Check log matching: all entries with one index and term are equal, and follow the same term.
+
+        `previous_term` is None for the first entry that a replica has read from its disk.
+        """
         key = (entry.index, entry.epoch)
         known = self._written.get(key)
         if known is None:
@@ -153,14 +156,14 @@ class Checkers:
             raise Violation("log matching", f"{replica} has another entry {entry.index} of term {entry.epoch}")
 
     def with_data(self, replica: ReplicaId, index: Index, epoch: Term) -> Entry:
-        """The entry that was written under this index and term, for a replica that has it only on disk."""
+        """Return the entry that was written with this index and term, for a replica that has it only on disk."""
         written = self._written.get((index, epoch))
         if written is None:
             raise Violation("log matching", f"{replica} has an entry {index} of term {epoch} that was never written")
         return Entry(index, epoch, written.kind, written.data)
 
     def persisted(self, replica: ReplicaId, seq: int) -> None:
-        """The disk has acknowledged all batches up to `seq`."""
+        """Note that a replica's disk has acknowledged all batches up to `seq`."""
         model = self.replicas[replica]
         bit = 1 << replica
         while model.pending and model.pending[0].seq <= seq:
@@ -402,7 +405,7 @@ class Checkers:
         self._highest_in[meta.epoch] = max(self._highest_in.get(meta.epoch, 0), meta.index)
 
     def stable_before(self, time: Nanoseconds) -> Index:
-        """The last index that was committed at or before `time`; at least what the log began with."""
+        """Return the last index that was committed by `time`, or else the index at which the log began."""
         return max((index for at, index in self.committed_at if at <= time), default=self.applied_log.begin)
 
 
@@ -475,7 +478,7 @@ class ReplicaModel:
 
 
 def _where(error: BaseException) -> str:
-    """The failed assertion's place and text."""
+    """Return the place and the text of a failed assertion."""
     text = str(error)
     trace: Any = error.__traceback__
     while trace is not None and trace.tb_next is not None:
@@ -535,7 +538,10 @@ class Configurations:
         self._fresh: list[tuple[ReplicaId, Term, Configuration, Configuration]] = []
 
     def written(self, replica: ReplicaId, entry: Entry, before: Configuration) -> Configuration:
-        """An entry as it is handed to the disk. `before`: in force in front of it.
+        """Check a configuration entry as it is handed to the disk, and return its configuration.
+
+        Args:
+            before: The configuration that is in force before the entry.
 
         Raises:
             Violation: A checked invariant does not hold.
@@ -549,8 +555,11 @@ class Configurations:
         return after
 
     def check_fresh(self, highest: Index, commits: set[Term]) -> None:
-        """At the end of the turn that wrote them, when all that it committed is known: up to `highest` of the log,
-        something in the terms `commits`.
+        """Check the configurations that a turn has written, at its end.
+
+        Args:
+            highest: The highest committed index.
+            commits: The terms in which an entry has been committed.
 
         Raises:
             Violation: A checked invariant does not hold.
@@ -598,6 +607,6 @@ class LogOfMembers:
             self._stack.pop()
 
     def install(self, index: Index, base: Configuration, *, kept: bool) -> None:
-        """A checkpoint takes the place of the log up to `index`; what lies behind it stays if `kept`."""
+        """Replace the log up to `index` by a checkpoint with the members `base`. Later ones stay if `kept`."""
         later = [found for found in self._stack if found.index > index] if kept else []
         self._stack = [base, *later]

@@ -83,15 +83,17 @@ class Pipeline:
         self.add((wire.OP_LIST, prefix, after, limit), _pairs)
 
     def execute(self, timeout: float) -> Request | deque[Request]:
-        """Reads with a listing among them are sent one after the other: the checker judges a listing alone, and the
-        queue must not depend on their being one step."""
+        """Return the pipeline as one request or, if it only reads and includes a listing, as one request per read.
+
+        The checker judges a listing on its own, and the lock's queue must not depend on these reads being one step.
+        """
         only_reads = all(op[0] in READS for op in self._ops)
         if only_reads and any(op[0] == wire.OP_LIST for op in self._ops):
             return deque(map(_read, self._ops, self._values_of))
         return Request(Ask(tuple(self._ops), program=True, only_reads=only_reads), self._values)
 
     def _values(self, answers: Sequence[Any]) -> Sequence[Any]:
-        """Errors stay in their places."""
+        """Convert each operation's answer to its value. An error stays in the place of its operation."""
         found = []
         for value_of, answer in zip(self._values_of, answers, strict=True):
             try:
@@ -153,7 +155,7 @@ class Contender(Holder):
         return (yield from self._queue.take(ticket))
 
     def _advance(self, lease: SimulatedLease, steps: Steps[Claim], resume: Callable[[], Step]) -> None:
-        """Go on until the next step takes time."""
+        """Run the lock's steps until one of them has to wait."""
         if self._leaves:
             return
         try:

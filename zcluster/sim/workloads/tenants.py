@@ -290,7 +290,10 @@ class Tenant(Holder):
             self._once_applied(watch, watch.revision, partial(self._read_on, watch, changes))
 
     def _once_applied(self, watch: SimulatedWatch, revision: int, judge: Callable[[], None]) -> None:
-        """Watchers hear a long deletion slice by slice, while the model learns of it when it is complete."""
+        """Call `judge` once the model has reached `revision`.
+
+        Watchers hear of a long deletion slice by slice, while the model learns of it only when it is complete.
+        """
         self.check()
         self._is_ahead = watch is self.watch and revision > self.model.revision
         if self._is_ahead:

@@ -37,7 +37,7 @@ Action = Callable[..., None]
 
 
 class Violation(AssertionError):
-    """A property does not hold. `name`: which one; `detail`: how it was seen."""
+    """A checked property does not hold. `name` names the property, and `detail` says what was observed."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(f"{name}: {detail}")
@@ -46,7 +46,7 @@ class Violation(AssertionError):
 
 
 class Trace:
-    """Hash of everything that happened, and the last few events in words."""
+    """A hash of all events of a run, and the last few events in readable form."""
 
     def __init__(self, keep: int = RECENT_EVENTS) -> None:
         self.events = 0
@@ -55,7 +55,7 @@ class Trace:
         self._buffer = bytearray()
 
     def add(self, now: Nanoseconds, where: int, what: str, body: bytes = b"") -> None:
-        """One event: an input delivered to the replica (or client) `where`, or a fault."""
+        """Record an event: an input delivered to the replica or client `where`, or a fault."""
         self.events += 1
         buffer = self._buffer
         buffer += _HEAD.pack(now, where, len(what), len(body))
@@ -84,7 +84,7 @@ class World:
         self._heap: list[tuple[Nanoseconds, int, Action, tuple[Any, ...]]] = []
 
     def random(self, name: str) -> random.Random:
-        """A generator of its own for `name`, in each generation of clusters."""
+        """Return a new random generator that depends only on the seed, the generation and `name`."""
         stage = f"{self.generation}/" if self.generation else ""
         return random.Random(f"{self.seed}/{stage}{name}")
 
@@ -98,7 +98,11 @@ class World:
         heapq.heappush(self._heap, (self.now + span, self._order, action, arguments))
 
     def run_until(self, end: Nanoseconds, done: Callable[[], bool] | None = None) -> bool:
-        """Let time pass up to `end`, or until `done` says so after an action. Returns whether it did, at last."""
+        """Run the scheduled actions up to the time `end`, or until `done` returns true after one of them.
+
+        Returns:
+            Whether `done` was given and has returned true.
+        """
         heap = self._heap
         pop = heapq.heappop
         while heap and heap[0][0] <= end:

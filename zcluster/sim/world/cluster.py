@@ -224,7 +224,7 @@ class Cluster:
         return replica
 
     def upgrade(self, replica: ReplicaId) -> None:
-        """Its process is replaced by one that runs the newest code, if it does not yet."""
+        """Replace a node's process by one with the newest code, if it still runs old code."""
         life = self.nodes[replica].life
         self.options.upgraded_at = min(self.options.upgraded_at, self._world.now)
         if life is not None and (replica, life.incarnation) in self.loop.old_code:
@@ -241,8 +241,12 @@ class Cluster:
         return [node for node in self.nodes.values() if not node.out]
 
     def crash(self, replica: ReplicaId, keep: str | None = None) -> None:
-        """SIGKILL. `keep`: what survives of the unsynced data too ("nothing", "random", "all"); None: all, in the
-        page cache."""
+        """Kill a node's process, as SIGKILL does.
+
+        Args:
+            keep: With None, unsynced data stays in the page cache. Otherwise the cache is lost too, and "nothing", a
+                "random" part or "all" of it has reached the disk.
+        """
         node = self.nodes[replica]
         life, node.life = node.life, None
         node.paused = False
@@ -262,7 +266,7 @@ class Cluster:
         self.on_down(replica)
 
     def power_cut(self, keep: str) -> None:
-        """The machine loses its power: every process, every page cache, and the boot id."""
+        """Cut the machine's power: end all processes, lose the page caches, and change the boot id."""
         self._world.trace.add(self._world.now, 0, "power cut")
         self._network.forget()
         for replica in self.nodes:
@@ -270,7 +274,7 @@ class Cluster:
         self.boot += 1
 
     def change(self, replica: ReplicaId, request: int, body: bytes) -> None:
-        """The operator asks this node for a change of the members."""
+        """Send the operator's request for a membership change to a node."""
         self.ask(OPERATOR, replica, wire.MEMBERSHIP, body, request)
 
     def hand_over(self, replica: ReplicaId, to: ReplicaId) -> None:

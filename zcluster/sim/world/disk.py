@@ -122,11 +122,11 @@ class SimulatedDisk:
     # -- faults -------------------------------------------------------------------------------------------------------
 
     def fail(self, operation: str, code: int) -> None:
-        """The next call of `operation` fails, once."""
+        """Make the next call of `operation` fail once, with the errno `code`."""
         self._faults.append((operation, code))
 
     def misread(self, path: str, offset: int) -> None:
-        """The next read of these bytes gets those of another place of the file."""
+        """Make the next read at `offset` return bytes from another place in the file."""
         self._misreads[path] = offset // UNIT * UNIT
 
     def recover_from_faults(self) -> None:
@@ -175,19 +175,19 @@ class SimulatedDisk:
         self.directories = {"/": None}
 
     def flip(self, path: str, offset: int, bit: int) -> None:
-        """Flip a bit for good, in both views."""
+        """Flip a bit permanently, both in the page cache and on the disk."""
         inode = self.current[path]
         for data in (inode.current, inode.durable):
             if offset < len(data):
                 data[offset] ^= 1 << bit
 
     def lose(self, path: str) -> None:
-        """A file vanishes, from both views."""
+        """Remove a file, both from the page cache and from the disk."""
         del self.current[path]
         self.durable.pop(path, None)
 
     def regress(self, path: str, number: int) -> bool:
-        """A write that was reported durable had never arrived: the unit shows what it held before."""
+        """Undo a write that was reported as durable, so that unit `number` of the file has its earlier content."""
         inode = self.current[path]
         older = inode.older.pop(number, None)
         if older is None or number in inode.dirty:
@@ -226,7 +226,7 @@ class SimulatedDisk:
         return bytes(inode.current[offset : offset + size])
 
     def _elsewhere(self, inode: Inode, size: int, offset: int, place: int) -> bytes:
-        """One unit of what was asked for comes from another place of the file."""
+        """Return the bytes of a read, with the unit at `place` taken from a random place in the file."""
         data = inode.current[offset : offset + size]
         other = self.random.randrange(len(inode.current) // UNIT) * UNIT
         data[place : place + UNIT] = inode.current[other : other + UNIT]
@@ -290,7 +290,7 @@ class SimulatedDisk:
         return sorted(entry for entry in names if entry and "/" not in entry)
 
     def make_directory(self, directory: Path) -> None:
-        """Durable at once: a lost empty directory is the same as a wiped disk, which is a fault of its own."""
+        """Create a directory, durable at once. Losing an empty one would equal a wiped disk, a separate fault."""
         for path in (directory, *directory.parents):
             self.directories[str(path)] = None
 
@@ -352,7 +352,7 @@ class SimulatedDisk:
             self._maybe_fail(operation, name)
 
     def _cut(self, offset: int, size: int) -> int:
-        """How much of a write has reached the page cache when the process is killed in it: whole pages."""
+        """Draw how many bytes of a write reach the page cache if the process is killed in it: whole pages."""
         pages = (offset + size) // PAGE - offset // PAGE + 1
         page = offset // PAGE + self.random.randrange(pages + 1)
         return min(max(page * PAGE - offset, 0), size)

@@ -307,7 +307,7 @@ class Faults:
         self._later(fault.span, self._mend_links)
 
     def _slow(self, fault: Fault, draw: Random) -> None:
-        """Each message from and to one node takes longer."""
+        """Delay every message from and to one node."""
         node = self._any_node(draw)
         self._network.slow_nodes[node.id] = int(draw.choice((0.1, 0.5, 2.0)) * self._election_timeout)
         self._later(fault.span, self._network.mend, node.id)
@@ -440,8 +440,10 @@ class Faults:
         self._later(fault.span, setattr, node, "slow_disk", 0)
 
     def _flip_log(self, fault: Fault, draw: Random) -> None:
-        """One bit of a segment, below the last proof that the bytes were synced. The next start finds it, unless
-        the process reads those bytes back before."""
+        """Flip a bit in the provably synced part of a log segment.
+
+        The node finds the damage at its next start, or earlier if it reads those bytes back.
+        """
         node = self._fragile_node(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw)
         if node is not None and place is not None:
@@ -637,7 +639,7 @@ INJECTORS: Final[dict[str, Callable[[Faults, Fault, Random], None]]] = {
 
 
 def synced_region(node: Node, cluster_id: str, draw: Random, room: int = 1) -> tuple[str, int] | None:
-    """(path, offset) of `room` bytes below a proof, somewhere; None if there are none."""
+    """Draw the (path, offset) of `room` bytes in the provably synced part of a node's log, or return None."""
     disk, digest = node.disk, cluster_digest(cluster_id)
     places: list[tuple[str, int]] = []
     paths = [path for path in sorted(disk.durable) if path in disk.current and path.endswith(".wal")]

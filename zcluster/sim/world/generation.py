@@ -202,7 +202,7 @@ def draw_limits(settings: Settings, draw: Random) -> Settings:
 
 
 def draw_memory(plan: Plan, draw: Random) -> Plan:
-    """Usually so little of the log stays in memory that entries are often read back from the disk."""
+    """Draw the plan's memory limits. Usually they are so low that entries are often read back from the disk."""
     return msgspec.structs.replace(
         plan,
         memory_bytes_max=draw.choice((0, 600, 3000, AMPLE_BYTES)),
@@ -212,21 +212,21 @@ def draw_memory(plan: Plan, draw: Random) -> Plan:
 
 
 def draw_stream_limits(settings: Settings, draw: Random) -> Settings:
-    """Stream segments hold a few appends, and in some worlds there are too many streams."""
+    """Draw small limits for streams: a segment holds a few appends, and some worlds allow too few streams."""
     return msgspec.structs.replace(
         settings, stream_segment_bytes=draw.choice((128, 300, 800)), streams_max=draw.choice((2, 1_000, 1_000))
     )
 
 
 def finely_sliced_machine(spec: ClusterSpec) -> Machine:
-    """The production machine with tiny slices, so that a few keys take several pages to list and turns to delete."""
+    """Create the production machine with tiny slices, so that a few keys need several pages or turns."""
     settings = spec.settings
     limits = limits_of(settings)._replace(page_keys=2, delete_slice=2)
     return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits, [Streams()])
 
 
 def spec_of(cluster_id: str, replicas: tuple[int, ...], settings: Settings) -> ClusterSpec:
-    """A cluster as `up` would describe it."""
+    """Return the description of a simulated cluster, as `zcluster up` would write it."""
     return ClusterSpec(
         format=FORMAT,
         name="simulated",

@@ -93,7 +93,7 @@ class Network:
             self._world.after(again, self._arrive, self._boot, source, target, deliver, arguments)
 
     def stream(self, source: int, target: int, deliver: Callable[..., None], *arguments: Any) -> None:
-        """The same over a connection: in order."""
+        """Send a message as a connection does: unlike those of `send`, these arrive in order."""
         if not self.reaches(source, target):
             return
         at = max(self._world.now + self._delay(source, target), self._streams.get((source, target), 0) + 1)
@@ -127,7 +127,7 @@ class Network:
 def partition(
     kind: str, replicas: Sequence[int], endpoints: Sequence[int], draw: Random, leader: int = 0
 ) -> list[tuple[int, int]]:
-    """The directions that a partition cuts.
+    """Return the (source, target) links that a partition of this kind cuts.
 
     Args:
         kind: "halves": two groups; "isolate": one replica alone; "one_way": a replica is heard, or hears, no more;

@@ -88,7 +88,7 @@ class Operator:
         return self._checkers.configurations.committed
 
     def hurry(self) -> None:
-        """Finish all wishes, now that the faults have healed."""
+        """Finish all pending membership changes, now that the faults have healed."""
         self._hurried = True
 
     def end(self) -> None:
@@ -103,7 +103,7 @@ class Operator:
             self._add(draw, [ADD_LEARNER, PROMOTE])
 
     def visit(self, draw: Random) -> None:
-        """A learner comes, and leaves again."""
+        """Add a learner, and then remove it again."""
         if self._room():
             self._add(draw, [ADD_LEARNER, REMOVE])
 
@@ -113,7 +113,7 @@ class Operator:
             self._begin(Wish([ConfigChange(REMOVE, victim or draw.choice(voters))], draw.choice((5, 30, 100))))
 
     def replace(self, draw: Random) -> None:
-        """A disk breaks; a new one takes its place, and with it a new replica."""
+        """Replace a voter by a new replica, as after a broken disk."""
         candidates = [
             voter
             for voter in self.members.voters

@@ -277,7 +277,7 @@ class Loop:
         )
 
     def begin(self, life: Life) -> None:
-        """The first turn of a process."""
+        """Run the first turn of a process that has just started."""
         life.files.start()
         self.guard(life, self._turn, life)
 
@@ -373,7 +373,7 @@ class Loop:
             self._world.after(self._random.randrange(MS), self._capture_step, life, life.capture)
 
     def _schedule_wake(self, life: Life) -> None:
-        """One wake-up is on the heap at most; one that comes too early finds the new time."""
+        """Schedule the process's next wake-up. At most one is pending, and an early one schedules the next."""
         due = min(life.replica.next_deadline(), life.files.due)
         node = life.node
         if node.drift:
@@ -471,7 +471,7 @@ class Loop:
             self.guard(life, self._write_checkpoint, life, capture)
 
     def _write_checkpoint(self, life: Life, capture: Capture) -> None:
-        """One slice of a checkpoint; failures of the disk cost the checkpoint only."""
+        """Write one slice of a checkpoint. A disk failure aborts only the checkpoint."""
         error: Exception | None = None
         try:
             if capture.writer is None:
@@ -502,10 +502,10 @@ class Loop:
 
 
 def _check_files_are_durable(life: Life, files: Iterable[OwnedFile]) -> None:
-    """A checkpoint that names these files is about to be published.
+    """Check the files that a checkpoint names, just before it is published.
 
     Raises:
-        Violation: A checked invariant does not hold.
+        Violation: One of them is not durable.
     """
     node = life.node
     for path in map(str, map(FileDirectory(node.disk, life.store.directory).path_of, files)):
