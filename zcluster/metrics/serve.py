@@ -44,7 +44,11 @@ def samples(cluster: StatusSource) -> list[dict[str, Any]]:
 
 
 def answer(cluster: StatusSource, authorization: str, accept: str) -> tuple[HTTPStatus, bytes, str]:
-    """Respond to a GET /metrics with these headers. Returns: (status, body, content type)."""
+    """Respond to a GET /metrics with these headers.
+
+    Returns:
+        (status, body, content type).
+    """
     try:
         secret = read_secret(cluster.directory)
     except OSError as error:
@@ -63,7 +67,11 @@ def answer(cluster: StatusSource, authorization: str, accept: str) -> tuple[HTTP
 
 
 def read_secret(directory: Path) -> str:
-    """Return the cluster's metrics token, creating it if necessary. Raises: OSError."""
+    """Return the cluster's metrics token, creating it if necessary.
+
+    Raises:
+        OSError: A system call failed.
+    """
     path = directory / SECRET_FILE
     with suppress(FileNotFoundError):
         secret = path.read_text(errors="replace").strip()
@@ -83,7 +91,11 @@ def read_secret(directory: Path) -> str:
 
 
 def scrape_configuration(cluster: str, directory: Path, port: int) -> str:
-    """Return a job for Prometheus' `scrape_configs`. Raises: OSError."""
+    """Return a job for Prometheus' `scrape_configs`.
+
+    Raises:
+        OSError: A system call failed.
+    """
     read_secret(directory)
     return f"""\
 - job_name: {json.dumps(f"zcluster-{cluster}")}
