@@ -45,7 +45,11 @@ def share(path: str | os.PathLike[str], *, keep_owner: bool = False) -> None:
 
 
 def set_access(directory: Path, group: str, mode: int) -> None:
-    """Give a directory to a group with this mode, or make it private if `group` is empty. Raises: OSError."""
+    """Give a directory to a group with this mode, or make it private if `group` is empty.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if not group:
         directory.chmod(PRIVATE)
         return
@@ -57,7 +61,11 @@ def set_access(directory: Path, group: str, mode: int) -> None:
 
 
 def group_id(group: str) -> int:
-    """Return the id of a group, given as a name or a number, that this user may give files to. Raises: InvalidInput."""
+    """Return the id of a group, given as a name or a number, that this user may give files to.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     import grp
 
     try:

@@ -24,10 +24,13 @@ class _StandardPickler(pickle.Pickler):
 
 
 def dump_by_name(value: Any, override: Override, *, memo: bool = True) -> bytes:
-    """Pickle a value, naming its functions and classes. Raises: any error of pickling.
+    """Pickle a value, naming its functions and classes.
 
     Args:
         memo: False is faster, but writes a shared object once for each reference and fails on a cycle.
+
+    Raises:
+        Exception: Any error of pickling.
     """
     file = io.BytesIO()
     pickler = _StandardPickler(file, 5)
