@@ -97,7 +97,7 @@ def draw_lanes(window: Window) -> list[str]:
             end = width
             filler = text[-1]
         else:
-            end = columns[bar.last] + 1
+            end = max(columns[bar.last] + 1, start + len(text))
             filler = text[-2]
         rows[bar.lane][start:end] = text[:-1] + filler * (end - start - len(text)) + text[-1]
     names = [""] * len(lanes)
@@ -113,7 +113,9 @@ def _columns(bars: Sequence[_Bar], texts: Sequence[str], moments: int) -> list[i
     for moment in range(moments):
         column = columns[-1] + 2 if columns else 0
         for bar, text in zip(bars, texts, strict=True):
-            if bar.last == moment:
+            if bar.first == bar.last == moment - 1:  # a bar without a duration extends to the right of its moment
+                column = max(column, columns[bar.first] + len(text) + 1)
+            elif bar.first < moment == bar.last:
                 column = max(column, columns[bar.first] + len(text) - 1)
         columns.append(column)
     return columns

@@ -40,3 +40,10 @@ def test_operation_without_an_answer_runs_out_to_the_right() -> None:
         'client 2   ├╌ put "2" ? ╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌╌',
         'client 3                      ╞═ ✗ get: "1" ═╡',
     ]
+
+
+def test_operation_that_returns_at_the_moment_of_its_call_gets_a_whole_bar() -> None:
+    assert picture("1 0 9 put 2", "2 10 10 put 3", "1 21 21 get 2") == [
+        'client 1                   ╞═ ✗ get: "2" ═╡',
+        'client 2   ├─ 1 put "3" ─┤',
+    ]
