@@ -342,6 +342,7 @@ class Consensus(Protocol):
 
     def propose(self, data: bytes, now: Nanoseconds) -> tuple[Index, Term]:
         """Append one KIND_FRAMES entry. Returns its position; it may still be overwritten by another leader.
+
         Raises:
             NotLeader: This replica is not the leader.
             Busy: More than `uncommitted_bytes_max` is waiting, or leadership is being transferred.
