@@ -221,10 +221,10 @@ class Chaos:
 
     @contextmanager
     def _alone(self) -> Iterator[None]:
-        """Two runs at once would take the majority away.
+        """Hold the cluster's chaos lock, because two runs at once could take the majority away.
 
         Raises:
-            Conflict: The request conflicts with the current state.
+            Conflict: Another run is under way.
         """
         try:
             held = run_files.lock(self.cluster.directory / "run" / "chaos.lock")
