@@ -181,11 +181,11 @@ class Dashboard(ThreadingHTTPServer):
         return f"unexpected {type(error).__name__}: {error}. This is a bug in zcluster"
 
     def act(self, verb: str, selector: str) -> None:
-        """Do what a button says.
+        """Perform the action of a button on the page.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Exception: Whatever the command would.
+            InvalidInput: The verb is unknown, or the selector is invalid.
+            Exception: Any error of the equivalent command.
         """
         if verb == WRITE:
             self.pulse.writing = not self.pulse.writing
