@@ -64,7 +64,7 @@ def group_id(group: str) -> int:
     """Return the id of a group, given as a name or a number, that this user may give files to.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The group does not exist, or this user is not a member of it.
     """
     import grp
 
