@@ -21,6 +21,7 @@ nav: # in the order of docs/README.md
       - docs/hadoop-streaming.md
       - docs/jobs.md
       - docs/web.md
+      - docs/gateway.md
       - docs/sharing.md
       - docs/job-controls.md
       - docs/deploying.md

@@ -42,6 +42,7 @@ CHOSEN = {
     "job-monitoring.md": ["e2e/jobs/test_monitoring.py::test_metrics_commands_and_dashboard_agree"],
     "sharing.md": ["e2e/neighbours/test_guests.py::test_a_group_is_admitted_and_can_be_shut_out_again"],
     "web.md": ["integration/test_fixtures.py::test_fastapi_example_passes_its_test_and_a_failure_shows_the_jobs"],
+    "gateway.md": ["e2e/gateway/test_routes.py::test_repeated_writes_get_the_first_answer"],
     "command-line.md": [
         "e2e/cli/test_commands.py::test_demo",
         "e2e/cli/test_dashboard.py::test_kill_from_the_page",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from collections.abc import Callable
     from typing import Any
 
-    from zcluster import apps, objects
+    from zcluster import apps, gateway, objects
     from zcluster.actors.backend import ActorFuture
     from zcluster.actors.handle import ActorHandle
     from zcluster.actors.items import Items
@@ -144,6 +144,7 @@ __all__ = [
     "connect",
     "consumer",
     "current_job",
+    "gateway",
     "job",
     "lines",
     "objects",
@@ -176,6 +177,7 @@ _MODULES = {
     "connect": "zcluster.api",
     "consumer": "zcluster.apps.consumers",
     "current_job": "zcluster.jobs.direct",
+    "gateway": "zcluster.gateway",
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",
     "objects": "zcluster.objects",

@@ -17,7 +17,7 @@ renamed; a copy is another one. What `cluster.json` says of sockets and ports co
 its `place`, so a copy never reaches the original.
 
 Process names: replicas are nodes (`n1`), workers `n1.w1`, the task router `router`, job runners `jobs.1`, the
-supervisor `supervisor`.
+HTTP gateway `gateway`, the supervisor `supervisor`.
 """
 
 from __future__ import annotations
@@ -77,6 +77,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     transport: str = "ipc"
     group: str = ""  # the Unix group whose members may connect, by name or number; empty: only the owner may
     preferred_leader: str = ""  # a node's name: it leads whenever it can
+    gateway: int = 0  # the port of the HTTP gateway; 0: there is none
+    gateway_host: str = "127.0.0.1"
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
     key_bytes_max: int = 4096
@@ -235,6 +237,13 @@ def ipc_endpoint(directory: str, name: str) -> str:
     return f"ipc://{path}"
 
 
+def gateway_url(host: str, port: int) -> str:
+    """Return the URL of a gateway that listens on this address."""
+    if ":" in host:
+        return f"http://[{host}]:{port}"
+    return f"http://{host}:{port}"
+
+
 def parse_durability(text: str) -> tuple[str, int]:
     """("fsync", 0) | ("interval", milliseconds) | ("none", 0). Raises: InvalidInput."""
     if text in ("fsync", "none"):
@@ -251,6 +260,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "nodes": (1, NODES_MAX),
     "workers": (0, WORKERS_MAX),
     "accept_quorum": (0, NODES_MAX),
+    "gateway": (0, 65_535),
     "election_timeout_ms": (100, 60_000),
     "heartbeat_ms": (5, 6_000),
     "key_bytes_max": (16, 65_536),
@@ -317,6 +327,8 @@ def make_settings(**values: Any) -> Settings:
             parse_durability(value)
         elif name == "group" and not (isinstance(value, str) and value.isprintable()):
             raise InvalidInput(f"group must be the name or number of a Unix group, as text, not {value!r}")
+        elif name == "gateway_host" and not (isinstance(value, str) and re.fullmatch(r"[\w.:%-]{1,253}", value)):
+            raise InvalidInput(f"gateway_host must be an address of this machine, such as 0.0.0.0, not {value!r}")
         elif name == "preferred_leader" and not (isinstance(value, str) and re.fullmatch(r"(n[1-9]\d{0,4})?", value)):
             raise InvalidInput(f"preferred_leader must be the name of a node, such as n1, not {value!r}")
     settings = Settings(**values)

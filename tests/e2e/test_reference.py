@@ -102,6 +102,10 @@ streams configure a
 streams trim a --before 1
 streams delete a
 bench streams --duration 100ms --warmup 0s --rate 20
+tokens add web --read kv/a
+tokens
+tokens list
+tokens remove web
 del a
 del --prefix num --dry-run
 del --prefix num

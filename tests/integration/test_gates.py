@@ -25,7 +25,7 @@ from tests.quick import CHOSEN
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
-EXTRAS = ("asgiref", "distributed", "django", "google", "grpc", "joblib", "nats", "ray")
+EXTRAS = ("asgiref", "distributed", "django", "google", "grpc", "httptools", "joblib", "nats", "ray", "starlette")
 
 
 def run_check(script: Path, root: Path) -> tuple[int, str]:

@@ -7,6 +7,7 @@ Each file imports only those above it:
     access       requests to one cluster's supervisor and replicas
     faults       faults in the network among the replicas: the orders for each node
     report       build a `status.records.Status` from the replies of the processes
+    gateway      start the HTTP gateway, and wait until it serves
     operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
     inspect      read one node's files, list the router's tasks, verify that all states are equal
     redeploy     carry the record of the deployed modules through a backup

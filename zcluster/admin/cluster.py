@@ -20,6 +20,7 @@ from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
+from zcluster.admin.gateway import wait_gateway
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
@@ -281,11 +282,15 @@ class Cluster(Access):
                 self.wait_restarted(name)
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
+            elif name == deployments.GATEWAY:
+                wait_gateway(self.control)
             progress(name, time.monotonic() - began)
         if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
         if selector == "all":
             self._restart_refused_job_runners(timeout, progress)
+            if self._is_outdated(deployments.GATEWAY):
+                self.restart(deployments.GATEWAY, timeout=timeout, progress=progress)
         return names
 
     def _is_retiring(self, name: str) -> bool:

@@ -27,10 +27,13 @@ from zcluster.admin.directory import (
     remove_stale_staging,
     remove_unfinished,
 )
+from zcluster.admin.gateway import GATEWAY_SETTINGS, wait_gateway
 from zcluster.admin.operations import Progress, look
+from zcluster.admin.settings import change_setting
 from zcluster.api import find_directory
 from zcluster.config import ClusterSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
+from zcluster.status.plain import plain
 from zcluster.status.records import FORMAT
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
@@ -50,7 +53,7 @@ def up(
     Args:
         name: a cluster's name, which is created if it is new, or the path of an existing cluster's directory.
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
-            values of `directory.CHANGEABLE`.
+            values of `directory.CHANGEABLE`, and a running one those of the gateway.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
     Returns:
         The cluster, and what `up --json` prints. Nodes that were killed, stopped or paused run again.
@@ -72,12 +75,15 @@ def up(
         created = not spec.created
     else:
         check_balance(settings_given, spec)
+    gateway_changes = []
     control = Control(directory)
     try:
         found = control.running() or not control.start_stopped(settings_given)
         if found:
             spec = load_spec(directory)
-            if different := differences(spec.settings, settings_given):
+            different = differences(spec.settings, settings_given)
+            gateway_changes = [setting for setting in GATEWAY_SETTINGS if different.pop(setting, None)]
+            if different:
                 refuse_differences(spec, different, running=True)
         if progress is not None:
             progress("found" if found else "started", {"created": created})
@@ -86,8 +92,14 @@ def up(
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress)
     status = cluster.wait_healthy(wait_s, progress, check_data=False)
+    for setting in gateway_changes:
+        change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
+    if cluster.spec.settings.gateway:
+        status["gateway"] = plain(wait_gateway(cluster.control, must_serve="gateway" in settings_given))
+    else:
+        status["gateway"] = None
     report = up_report(status, seconds=time.monotonic() - began, found=found, created=created)
-    return cluster, {**report, "started": [], "resumed": [], **changed}
+    return cluster, {**report, "started": [], "resumed": [], "gateway_changed": bool(gateway_changes), **changed}
 
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
@@ -95,6 +107,8 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     supervisor = cluster.control.status()
     processes, job_runners = supervisor.processes, supervisor.job_runners
     paused_runners = [runner.name for runner in job_runners if runner.paused]
+    if supervisor.gateway is not None and supervisor.gateway.paused:
+        paused_runners.append(supervisor.gateway.name)
     down = [p.name for p in processes if p.kind == "replica" and p.state in ("down", "failed")]
     paused = [p.name for p in processes if p.paused] + paused_runners
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
@@ -114,6 +128,7 @@ def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: b
         "nodes",
         "workers",
         "routers",
+        "gateway",
         "engine",
         "accept_quorum",
         "durability",

@@ -42,6 +42,8 @@ class OtherSettings(TypedDict, total=False):
 
     accept_quorum: int
     preferred_leader: str
+    gateway: int
+    gateway_host: str
     election_timeout_ms: int
     heartbeat_ms: int
     key_bytes_max: int

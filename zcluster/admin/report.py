@@ -127,6 +127,7 @@ def describe(
         status.change = supervisor.change
         status.due_restarts = describe_due_restarts(spec, supervisor)
         status.job_runners = supervisor.job_runners
+        status.gateway = supervisor.gateway
         status.deployments_ignored = supervisor.deployments_ignored
         status.deployments_inactive = list(deployments.read_inactive(spec.path))
         status.services = describe_services(supervisor.job_runners, stored.services)
@@ -151,6 +152,8 @@ def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_vers
         **{process.name: process.version for process in supervisor.processes if process.pid},
         **{runner.name: runner.version for runner in runners if runner.pid},
     }
+    if supervisor.gateway is not None and supervisor.gateway.pid:
+        versions[supervisor.gateway.name] = supervisor.gateway.version
     known = {name: running or version.UNKNOWN for name, running in versions.items()}
     if _has_this_installation(spec, supervisor.pid):
         return {name: running for name, running in known.items() if running != installed_version}

@@ -127,9 +127,14 @@ def seed_from_backup(
 def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the backup's settings that this zcluster knows; a newer one may have written more.
 
-    The group is left out, because its name or number may stand for other users here.
+    The group is left out, because its name or number may stand for other users here. So is the gateway,
+    whose port belongs to the original.
     """
-    return {key: value for key, value in settings.items() if key in Settings.__struct_fields__ and key != "group"}
+    return {
+        key: value
+        for key, value in settings.items()
+        if key in Settings.__struct_fields__ and key not in ("group", "gateway")
+    }
 
 
 # -- a cluster whose replicas begin with a given state ----------------------------------------------------------------

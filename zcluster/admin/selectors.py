@@ -1,7 +1,7 @@
 """Selectors: the words that name a cluster's processes. Pure.
 
     n1      leader, proposer        all         n1.w1    a worker
-    n2      followers, acceptors    random      router      jobs    several of them with commas between
+    n2      followers, acceptors    random      router      jobs    gateway    several of them with commas between
 
 The leader and the answering nodes are looked up only for a word that depends on them, and again for each such word, so
 they may change between two words.
@@ -54,6 +54,8 @@ def resolve(
         if part in nodes or part == "router" or any(part in spec.worker_names(node) for node in nodes):
             return [part]
         if re.fullmatch(r"n\d+\.w\d+", part) and runs(part):  # a removed worker that is finishing its task
+            return [part]
+        if part == "gateway" and (spec.settings.gateway or runs(part)):
             return [part]
         if part == "all":
             return nodes

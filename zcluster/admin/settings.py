@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from zcluster import config
 from zcluster.admin import directory
 from zcluster.admin.cluster import Cluster
+from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import look, wait_workers
 from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
@@ -82,7 +83,10 @@ def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progres
     balance_paths = directory.balance_paths(spec, value) if setting == "balance" else None
     cluster.control.call("configure", setting=setting, value=value, balance_paths=balance_paths)
     if setting in BY_RESTART:
-        return Change(previous, "restart", _restart_due(cluster, setting, progress))
+        restarted = _restart_due(cluster, setting, progress)
+        if setting in GATEWAY_SETTINGS:
+            start_gateway(cluster.control)
+        return Change(previous, "restart", restarted)
     _wait_in_force(cluster, setting, value)
     return Change(previous, "at_once")
 

@@ -119,6 +119,7 @@ PROBLEMS: Final = {
     "disk_low": "the disk of {nodes} is nearly full, so appends to streams are refused",
     "router_paused": "the router is paused",
     "router_unreachable": "the router is unreachable",
+    "gateway_failed": "the gateway does not serve: {reason}",
     "worker_paused": "{nodes} is paused",
     "workers_missing": "{missing} of {expected} workers missing",
     "code_outdated": "{nodes}: started by zcluster {running}, but {installed} is installed",

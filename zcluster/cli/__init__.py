@@ -21,6 +21,7 @@ Logic that a Python program could also use belongs in the layers below.
     jobs          jobs, and its sub-commands; `job_controls` has those for queues and schedules
     deploy        deploy, undeploy and jobs run
     apps          apps
+    gateway       gateway; tokens, and its sub-commands
     streams       streams, and its sub-commands
     status        status, dashboard
     top           top

@@ -33,6 +33,8 @@ SETTING_FLAGS: Final = (
     "group",
     "preferred_leader",
     "quota_bytes",
+    "gateway",
+    "gateway_host",
 )
 SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLED")
 """systemd and supervisord set these for a service."""
@@ -67,6 +69,8 @@ SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLE
     "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
 )
 @quota_option
+@click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
+@click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
 @click.option(
     "--wait",
     "wait_s",
@@ -213,12 +217,16 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     if report["already_running"]:
         done = (("started", "started again"), ("resumed", "resumed"))
         changes = [f"{' '.join(report[key])} {what}" for key, what in done if report[key]]
+        if report["gateway_changed"]:
+            changes.append("its gateway was changed")
         what = f"was running; {', '.join(changes)}" if changes else "is already running; nothing changed"
         app.show(f'Cluster "{cluster.name}" {what}   {engine}')
     else:
         app.show(f'Cluster "{cluster.name}" is ready in {seconds:.1f}s   {engine}')
     argument = "" if app.name == "default" else f'"{app.name}"'
     app.show(f"\n  Python     from zcluster import connect; client = connect({argument})")
+    if report.get("gateway") is not None:
+        app.show(f"  HTTP       {report['gateway']['error'] or report['gateway']['url']}")
     app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
     if foreground or _is_in_service(cluster):
         app.show(f"\nSee:  {app.command} status")

@@ -49,6 +49,8 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "undeploy": Place("deploy", "undeploy", "Stop deployed modules"),
         "apps": Place("apps", "apps", "Show the deployed modules"),
         "call": Place("services", "call", "Call a method of a service"),
+        "gateway": Place("gateway", "gateway", "Serve the store, streams, jobs and services over HTTP"),
+        "tokens": Place("gateway", "tokens", "List the gateway's tokens; tokens add, remove"),
         "jobs": Place("jobs", "jobs", "Show durable jobs; jobs enqueue, list, show, retry, …"),
         "streams": Place("streams", "streams", "Show streams and lag; streams append, read, trim, seek, …"),
         "actors": Place("actors", "actors", "List actors; actors end"),
@@ -109,7 +111,21 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
 }
 VERBS: Final = {verb: place for section in SECTIONS.values() for verb, place in section.items()}
 LONG_RUNNING: Final = frozenset(
-    {"bench", "chaos", "dashboard", "events", "lock", "logs", "mapreduce", "metrics", "run", "shell", "top", "watch"}
+    {
+        "bench",
+        "chaos",
+        "dashboard",
+        "events",
+        "gateway",
+        "lock",
+        "logs",
+        "mapreduce",
+        "metrics",
+        "run",
+        "shell",
+        "top",
+        "watch",
+    }
 )
 """The commands that may outlast an installation, and so keep their release. That would slow down the short ones."""
 COMPLETE_VARIABLE: Final = "_ZCLUSTER_COMPLETE"

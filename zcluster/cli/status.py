@@ -250,6 +250,8 @@ def footer(status: Status, command: str) -> list[str]:
             lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
     else:
         lines.append("Router: ✗ restarting")
+    if status.gateway is not None:
+        lines.append(escape(f"Gateway: {status.gateway.url} · {status.gateway.error or status.gateway.state}"))
     lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import sys
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from django.apps import apps
 from django.core import checks
 from django.tasks import Task, TaskResult
 from django.tasks.backends.base import BaseTaskBackend
@@ -105,9 +107,12 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
             if isinstance(task, Task):
                 return task
             return self.task_class(func=task, backend=self.alias, queue_name=info.queue)  # from `a = task(b)`
-        with suppress(ImportError):  # a job from a schedule or from `zcluster jobs enqueue` has no metadata
-            if isinstance(task := import_string(info.function.replace(":", ".")), Task):
-                return task
+        path = info.function.replace(":", ".")  # a job from a schedule or from `zcluster jobs enqueue` has no metadata
+        if info.attempt or _is_own_module(path.rpartition(".")[0]):  # a caller of the gateway may have chosen the name
+            with suppress(ImportError):
+                task = import_string(path)
+                if isinstance(task, Task):
+                    return task
         raise TaskResultDoesNotExist(info.id)
 
     def check(self, **kwargs: object) -> list[checks.CheckMessage]:
@@ -134,6 +139,12 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
             if _clients.pop(key, None) is client:
                 client.close()
             raise
+
+
+def _is_own_module(module: str) -> bool:
+    """Return whether a module has been imported, or holds the tasks of an installed application."""
+    packages = tuple(f"{app.name}.tasks." for app in apps.get_app_configs())
+    return module in sys.modules or f"{module}.".startswith(packages)
 
 
 def _queue_problem(queue: object) -> str | None:

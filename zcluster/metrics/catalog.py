@@ -110,6 +110,7 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_group_blocked": Metric(GAUGE, "Partitions that a failing record blocks", ("stream", "group")),
     "zcluster_group_compacted": Metric(GAUGE, "Whether retention has removed unread records", ("stream", "group")),
     # -- processes
+    "zcluster_gateway_up": Metric(GAUGE, "Whether the HTTP gateway serves", ()),
     "zcluster_process_cpu_seconds": Metric(
         COUNTER,
         "CPU time; kind `tasks` is a runner, the process that executes a worker's tasks",

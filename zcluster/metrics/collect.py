@@ -24,7 +24,7 @@ from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.status import overview
 from zcluster.status.records import NodeStatus, ProcessStatus, Status, WorkerStatus
-from zcluster.status.replies import Durations, NodeReply, RouterReply
+from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
 from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
@@ -85,6 +85,8 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
     if status.leader and any(reply.streams for reply in status.replies.values()):
         yield from _of_streams(spec)
     yield from _of_processes(spec, status)
+    if status.gateway is not None:
+        yield from _of_gateway(status.gateway)
 
 
 def _ask(spec: ClusterSpec, nodes: Iterable[str]) -> tuple[dict[str, NodeReply], RouterReply | None]:
@@ -275,6 +277,16 @@ def _of_processes(spec: ClusterSpec, status: Status) -> Iterator[Sample]:
             cpu_s, rss_bytes = read_usage(runner, children=True)
             yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
             yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
+
+
+def _of_gateway(gateway: GatewayProcess) -> Iterator[Sample]:
+    yield Sample("zcluster_gateway_up", (), int(gateway.state == "running" and not gateway.paused))
+    labels = ("", gateway.name, "gateway")
+    yield Sample("zcluster_process_restarts", labels, gateway.restarts)
+    if gateway.pid is not None:
+        cpu_s, rss_bytes = read_usage(gateway.pid)
+        yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
+        yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
 
 
 def _runner_of(spec: ClusterSpec, worker: WorkerStatus) -> int:

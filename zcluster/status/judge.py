@@ -15,7 +15,7 @@ from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
-from zcluster.system.deployments import JOBS
+from zcluster.system.deployments import GATEWAY, JOBS
 from zcluster.text import engine_words as words
 
 DATA_PROBLEMS: Final = frozenset(
@@ -111,6 +111,7 @@ def _explain(status: Status) -> Findings:
         _explain_data(status),
         _explain_balance(status),
         explain_deployments(status),
+        _explain_gateway(status),
         _explain_outdated(status),
         explain_due_restarts(status),
     )
@@ -263,11 +264,21 @@ def _explain_balance(status: Status) -> Findings:
     return [Problem(code, (), facts | {"reason": policy.error})], [Fix("restart", ("router",), "mend_policy")]
 
 
+def _explain_gateway(status: Status) -> Findings:
+    """Return the problem of a gateway that is paused or cannot start, and its fix."""
+    gateway = status.gateway
+    if gateway is not None and gateway.paused:
+        return [Problem("gateway_failed", (), {"reason": "it is paused"})], [Fix("resume", (GATEWAY,))]
+    if gateway is not None and gateway.error is not None:
+        return [Problem("gateway_failed", (), {"reason": gateway.error})], [Fix("logs", (GATEWAY,))]
+    return [], []
+
+
 def _explain_outdated(status: Status) -> Findings:
     """Return the warning about processes that an older zcluster started, and the restarts that upgrade them."""
     staying = [node.name for node in status.nodes if node.phase != LEAVING]
     owners = {name.partition(".")[0] for name in status.outdated}  # a worker's node, or "jobs" for a job runner
-    subjects = [name for name in ("supervisor", *staying, "router", JOBS) if name in owners]
+    subjects = [name for name in ("supervisor", *staying, "router", JOBS, GATEWAY) if name in owners]
     if not subjects:
         return [], []
     nodes = [name for name in staying if name in owners]
@@ -278,6 +289,8 @@ def _explain_outdated(status: Status) -> Findings:
         fixes.append(Fix("restart", (*nodes, "router") if "router" in owners else tuple(nodes)))
     if JOBS in owners:
         fixes.append(Fix("restart", (JOBS,)))
+    if GATEWAY in owners and nodes != staying:
+        fixes.append(Fix("restart", (GATEWAY,)))
     running = ", ".join(sorted(set(status.outdated.values())))
     problem = Problem("code_outdated", tuple(subjects), {"running": running, "installed": status.installed_version})
     return [problem], fixes or [Fix("restart", ("router",))]  # any restart replaces an outdated supervisor

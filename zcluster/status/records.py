@@ -10,7 +10,7 @@ from zcluster.base.problems import ClusterStatus, Fix, Problem
 from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
-from zcluster.status.replies import Change, Durations, JobRunner, NodeReply, RouterReply
+from zcluster.status.replies import Change, Durations, GatewayProcess, JobRunner, NodeReply, RouterReply
 from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
@@ -284,6 +284,7 @@ class Status(Struct, kw_only=True):
     actors: list[ActorStatus] = []
     job_queues: list[QueueInfo] | None = None
     job_runners: list[JobRunner] = []
+    gateway: GatewayProcess | None = None
     deployments_ignored: str | None = None
     deployments_inactive: list[Deployment] = []
     services: list[ServiceStatus] = []

@@ -90,11 +90,25 @@ class Change(Reply, kw_only=True):
     text: str
 
 
+class GatewayProcess(Struct, kw_only=True):
+    """The HTTP gateway. Its `state` is "starting", "running", or "failed" for the reason `error`."""
+
+    name: str
+    url: str
+    state: str
+    error: str | None = None
+    pid: int | None = None
+    version: str | None = None
+    paused: bool = False
+    restarts: int = 0
+
+
 class SupervisorReply(Reply, kw_only=True):
     pid: int
     version: str
     processes: list[ChildProcess]
     job_runners: list[JobRunner] = []
+    gateway: GatewayProcess | None = None
     deployments_ignored: str | None = None
     change: Change | None = None
 

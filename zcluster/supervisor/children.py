@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster import __version__
 from zcluster.base.types import MS, SECOND
-from zcluster.config import FRESH, ClusterSpec
+from zcluster.config import FRESH, ClusterSpec, gateway_url
 from zcluster.errors import InvalidInput
 from zcluster.supervisor.interpreters import describe_python
 from zcluster.supervisor.oom import MemorySamples
@@ -42,13 +42,13 @@ from zcluster.supervisor.restart import (
 from zcluster.system import deployments, run_files
 from zcluster.system import process as system
 from zcluster.system.control import CLEANUP, Commands
-from zcluster.system.deployments import JOBS, Declared, Deployment, Report
+from zcluster.system.deployments import GATEWAY, JOBS, Declared, Deployment, Report
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 
 ROUTER: Final = "router"
-STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS)
+STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS, GATEWAY)
 SUPERVISOR_YOUNG_S: Final = 10
 GONE: Final = "removed"
 """Why a node is meant to be down while it is dropped."""
@@ -100,7 +100,7 @@ class Child:
         self.kind = kind
         self.node = node
         self.deployment = deployment  # of a job runner; not known of one that was adopted while it retires
-        self.report: Report | None = None  # of a job runner's last run that has ended
+        self.report: Report | None = None  # of the last run that has ended, of a job runner or the gateway
         self.process: Process | None = None
         self.started = 0  # monotonic ns
         self.log_bytes = 0  # the size of its log when it was started
@@ -120,6 +120,8 @@ class Child:
     def forget_failure(self) -> None:
         """Allow an immediate start, whatever ended the process."""
         self.failure = self.restart_at = None
+        if self.kind == GATEWAY:
+            self.report = None
         self.disk_full = False
 
 
@@ -150,6 +152,7 @@ class Fleet:
         self.commands = commands
         self.children: dict[str, Child] = {}
         self._add(Child(ROUTER, ROUTER, None))
+        self._add(Child(GATEWAY, GATEWAY, None))
         for node in spec.nodes:
             self.add_node(node.name)
         self.deployments: tuple[Deployment, ...] = ()
@@ -255,6 +258,8 @@ class Fleet:
             return False
         if child.kind == JOBS:
             return child.deployment in self.deployments
+        if child.kind == GATEWAY:
+            return self.spec.settings.gateway != 0
         return child.node is None or (child.node not in self.desired.down and child.node not in self.desired.paused)
 
     def living(self) -> list[Child]:
@@ -316,8 +321,9 @@ class Fleet:
             if not self.spec.created or self.spec.node(child.name).phase == FRESH:
                 arguments.append("--create")
         python = ""
-        if child.deployment is not None:
+        if child.kind in (JOBS, GATEWAY):
             deployments.report_path(self.spec.path, child.name).unlink(missing_ok=True)
+        if child.deployment is not None:
             brief = msgspec.structs.replace(child.deployment, declared=Declared())  # an argument's size is limited
             arguments.append(msgspec.json.encode(brief).decode())
             python = child.deployment.python
@@ -395,8 +401,8 @@ class Fleet:
         if was_asked_to_stop and is_requested_exit(child.kind, code):
             child.exit_text = "stopped on request"
         child.exit_ms = time.time_ns() // MS
-        if child.kind == JOBS:
-            self._collect_job_runner(child)
+        if child.kind in (JOBS, GATEWAY):
+            self._collect_reporter(child)
         elif self.is_surplus(child):
             del self.children[child.name]
         if child.kind == "worker" and code == EXIT_DATA_REFUSED:
@@ -433,12 +439,13 @@ class Fleet:
             if router.process is not None and psutil.Process(router.process.pid).exe() != psutil.Process().exe():
                 self.ask_to_stop(router, now + SECOND)
 
-    def _collect_job_runner(self, child: Child) -> None:
+    def _collect_reporter(self, child: Child) -> None:
+        """Finish `collect` for a job runner or the gateway."""
         if not self.displaced:
             child.report = deployments.read_report(self.spec.path, child.name)
             with suppress(OSError):
                 deployments.report_path(self.spec.path, child.name).unlink()
-        if child.deployment not in self.deployments:
+        if child.kind == JOBS and child.deployment not in self.deployments:
             del self.children[child.name]
         self._stop_others()
 
@@ -501,7 +508,7 @@ class Fleet:
     def stop_all(self, timeout_s: float) -> None:
         """Ask every child to stop, for good; 0 seconds: SIGKILL.
 
-        Job runners go first and get half of the time: they need the replicas to store the outcomes of their jobs.
+        Job runners and the gateway go first and get half of the time: they need the replicas to finish their work.
         """
         self.closing = True
         if timeout_s <= 0:
@@ -509,14 +516,14 @@ class Fleet:
                 self.kill(child, signal.SIGKILL)
             return
         now, timeout_ns = time.monotonic_ns(), int(timeout_s * 1000) * MS
-        for child in self.job_runners():
+        for child in (*self.job_runners(), self.children[GATEWAY]):
             self.ask_to_stop(child, now + timeout_ns // 2)
         self._stop_others_by = now + timeout_ns + int(self.extra_grace_s * SECOND)
         self._stop_others()
 
     def _stop_others(self) -> None:
-        """Continue `stop_all` once the last job runner has exited."""
-        if self._stop_others_by is not None and not any(child.kind == JOBS for child in self.living()):
+        """Continue `stop_all` once the job runners and the gateway have exited."""
+        if self._stop_others_by is not None and not any(child.kind in (JOBS, GATEWAY) for child in self.living()):
             for child in self.living():
                 self.ask_to_stop(child, self._stop_others_by)
             self._stop_others_by = None
@@ -578,6 +585,32 @@ class Fleet:
             "max_jobs": deployment and deployment.max_jobs,
             "grace_s": deployment and deployment.grace_s,
             "deployed_ms": deployment and deployment.deployed_ms,
+        }
+
+    def describe_gateway(self) -> dict[str, Any] | None:
+        """Describe the gateway for the `status` verb, or return None if the cluster has none."""
+        child = self.children[GATEWAY]
+        settings = self.spec.settings
+        if not settings.gateway and child.process is None:
+            return None
+        process = self.describe(child)
+        report = deployments.read_report(self.spec.path, child.name)
+        state = "starting"
+        error = None
+        if child.process is not None and report is not None and report.serving:
+            state = "running"
+        elif child.report is not None and child.report.error:
+            state = "failed"
+            error = child.report.error
+        elif child.quick_deaths > 1:
+            state = "failed"
+            error = f"it has ended soon after its start: {child.exit_text}"
+        described = {field: process[field] for field in ("name", "pid", "version", "paused", "restarts")}
+        return {
+            **described,
+            "state": state,
+            "error": error,
+            "url": gateway_url(settings.gateway_host, settings.gateway),
         }
 
     def describe(self, child: Child) -> dict[str, Any]:

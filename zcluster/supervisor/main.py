@@ -47,7 +47,7 @@ from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
-from zcluster.system.deployments import JOBS, Deployment
+from zcluster.system.deployments import GATEWAY, JOBS, Deployment
 from zcluster.system.process import Process
 from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
@@ -381,7 +381,10 @@ class RequestHandlers:
         body = {
             "pid": os.getpid(),
             "version": __version__,
-            "processes": [fleet.describe(child) for child in fleet.children.values() if child.kind != JOBS],
+            "processes": [
+                fleet.describe(child) for child in fleet.children.values() if child.kind not in (JOBS, GATEWAY)
+            ],
+            "gateway": fleet.describe_gateway(),
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
             "records_declarations": True,  # `deploy` replaces a supervisor that does not
             "extra_grace_s": fleet.extra_grace_s,
@@ -624,7 +627,7 @@ class Logs:
         """One line. A full disk must not stop the supervisor."""
         about = {} if process is None else {"process": process, "pid": pid}
         owner = (process or "").partition(".")[0]
-        node = owner if owner not in ("", "router", JOBS) else None
+        node = owner if owner not in ("", "router", JOBS, GATEWAY) else None
         with suppress(OSError):
             os.write(self._events, encode(new_event(event, node, about | facts)))
 

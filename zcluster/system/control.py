@@ -28,6 +28,7 @@ DEFAULT_COMMANDS: Final[Commands] = {
     "worker": ("-m", "zcluster.tasks.worker"),
     "router": ("-m", "zcluster.tasks.router"),
     "jobs": ("-m", "zcluster.admin.job_runner"),
+    "gateway": ("-m", "zcluster.gateway"),
 }
 """How each kind of child is started: what stands between the interpreter and the child's own arguments."""
 CLEANUP: Final = "zcluster.system.cleanup"

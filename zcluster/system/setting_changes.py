@@ -37,6 +37,8 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "verify_seconds": ("replica",),
     "segment_bytes": ("replica",),
     "history_changes": ("replica",),
+    "gateway": ("gateway",),
+    "gateway_host": ("gateway",),
     "balance": ("router",),
     "queue_max": ("router",),
     "attempts_max": ("router", "jobs"),

@@ -1,0 +1,58 @@
+"""The HTTP gateway: the store, streams, jobs and services for programs in any language. See docs/gateway.md.
+
+It is a client like any other, built on `client.aio`, and keeps its own state (tokens and receipts) in the store. So
+any number of gateways can serve one cluster, and a killed one loses nothing.
+
+    __main__, server   the process: its socket, and uvicorn
+    application        the ASGI application: finds the route, checks the token, turns errors into answers
+    openapi            the OpenAPI document, made from the routes
+    keys, streams,     the routes
+    jobs, services
+    transactions       writes to keys and streams, and the prediction of their results for receipts
+    receipts           the stored answers that make `Idempotency-Key` work
+    events             server-sent events
+    exchange           one request: its path, query, body, and the interruption of its waits
+    admission          the gateway's copy of the tokens
+    tokens             tokens and rights, as they are stored; needs no extra
+    values, problems   bytes and results as JSON; errors as `application/problem+json`
+
+Bytes from HTTP are never unpickled. They become plain JSON values or stay bytes, and nothing below `zcluster/`, where
+programs keep pickles, can be named. No name from a request is imported.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from zcluster.errors import NotSupported
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.gateway.application import Gateway
+
+__all__ = ["app"]
+
+SERVER_PACKAGES = ("starlette", "uvicorn", "httptools")
+
+
+def app(client: Client) -> Gateway:
+    """Return the gateway as an ASGI application, to run in any ASGI server or to mount in another application.
+
+    Args:
+        client: The client whose store, streams, jobs and services it offers. The caller closes it.
+
+    Raises:
+        NotSupported: The extra `gateway` is not installed.
+    """
+    require_packages("starlette")
+    from zcluster.gateway.application import Gateway
+
+    return Gateway(client)
+
+
+def require_packages(*names: str) -> None:
+    """Raise NotSupported if one of these packages of the extra `gateway` is missing."""
+    for name in names:
+        if find_spec(name) is None:
+            raise NotSupported(f'the gateway needs {name}; install it in a clone with: pip install ".[gateway]"')

@@ -1,0 +1,91 @@
+"""Server-sent events.
+
+A source yields chunks of whole events. The next chunk is requested only when the server has taken the last one, so a
+reader that stalls holds one chunk here, and whatever its source has fetched ahead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any, Final
+
+import msgspec
+from starlette.requests import ClientDisconnect
+
+from zcluster.gateway.admission import LOGGER
+from zcluster.gateway.exchange import EVENTS, Exchange
+from zcluster.gateway.problems import Problem, problem_of
+
+HEARTBEAT_S: Final = 15.0
+"""An idle source yields after this time, so that proxies keep the connection and a dead reader is noticed."""
+HEARTBEAT: Final = b":\n\n"
+CHUNK_BYTES: Final = 256 << 10
+FAREWELL_S: Final = 1.0
+
+_HEADERS: Final = (
+    (b"content-type", EVENTS.encode()),
+    (b"cache-control", b"no-store, no-transform"),
+    (b"x-content-type-options", b"nosniff"),
+    (b"x-accel-buffering", b"no"),  # nginx would hold events back
+)
+
+
+def event(data: Any, *, event_id: int | str | None = None, name: str | None = None) -> bytes:
+    """Encode one event. Its data is JSON, which has no line breaks."""
+    head = ""
+    if name is not None:
+        head += f"event: {name}\n"
+    if event_id is not None:
+        head += f"id: {event_id}\n"
+    return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
+
+
+def position(event_id: int | str) -> bytes:
+    """Encode an id without an event. A reader that reconnects before its next event goes on from there."""
+    return f"id: {event_id}\n\n".encode()
+
+
+async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None:
+    """Answer with the chunks of a source.
+
+    An error before the first chunk is raised, and so becomes the answer. A later one becomes a last event, `error`.
+    """
+    has_begun = False
+    farewell = b""
+    try:
+        async with exchange.waiting(), aclosing(source):
+            async for chunk in source:
+                if not has_begun:
+                    await exchange.send({"type": "http.response.start", "status": 200, "headers": list(_HEADERS)})
+                    has_begun = True
+                if exchange.scope["method"] == "HEAD":
+                    break
+                await _send_chunk(exchange, chunk, is_last=False)
+                await asyncio.sleep(0)  # a source that is always ready must not starve other requests
+    except ClientDisconnect:
+        raise
+    except Exception as error:
+        if not has_begun:
+            raise
+        farewell = event(reported(error).body, name="error")
+    with suppress(TimeoutError):
+        async with asyncio.timeout(FAREWELL_S):
+            await _send_chunk(exchange, farewell, is_last=True)
+
+
+async def _send_chunk(exchange: Exchange, chunk: bytes, *, is_last: bool) -> None:
+    try:
+        await exchange.send({"type": "http.response.body", "body": chunk, "more_body": not is_last})
+    except OSError:  # how servers report a closed connection from ASGI 2.4 on
+        raise ClientDisconnect from None
+
+
+def reported(error: Exception) -> Problem:
+    """Return the problem that reports an error. The details of an unexpected error go only to the log."""
+    problem = problem_of(error)
+    if problem is not None:
+        return problem
+    LOGGER.error("a request has failed", exc_info=error)
+    return Problem(500, "Error", "the request has failed; the gateway's log has the reason", "unknown")

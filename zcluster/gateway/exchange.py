@@ -1,0 +1,232 @@
+"""One request, as the routes see it: its decoded path and query, its bounded body, and its waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl
+
+import msgspec
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from zcluster.api import AsyncClient
+from zcluster.gateway.admission import Caller, unauthorized
+from zcluster.gateway.problems import Problem, invalid
+from zcluster.gateway.values import DEPTH_MAX, Input
+
+T = TypeVar("T")
+JSON: Final = "application/json"
+BYTES: Final = "application/octet-stream"
+EVENTS: Final = "text/event-stream"
+JSON_BYTES_MAX: Final = 4 << 20
+BODY_S: Final = 30.0
+"""The longest pause within a request's body."""
+WAITS_MAX: Final = 2_000
+"""The event streams, waits for jobs and calls of services that one token may have open in one gateway."""
+LISTEN_AFTER_S: Final = 0.05
+"""A wait notices a disconnect only after this time, which saves quick calls the cost of a task."""
+
+_ONLY_ONCE: Final = frozenset({b"authorization", b"idempotency-key", b"last-event-id", b"content-type"})
+_SAFETY: Final = (
+    (b"cache-control", b"no-store"),
+    (b"x-content-type-options", b"nosniff"),
+)
+
+
+class NoQuery(Input):
+    """The query of a route that has no parameters."""
+
+
+class Route(NamedTuple):
+    """One operation of the gateway. The application dispatches by these, and the OpenAPI document describes them.
+
+    Attributes:
+        path: `{name}` stands for one segment, and `{name:path}` for the rest.
+        handle: Returns the answer, or None if it has sent events.
+        answers: The media types of a successful answer, each with its type.
+        bodies: The media types of the request's body, each with its type.
+        headers: The optional request headers that it obeys.
+    """
+
+    method: str
+    path: str
+    handle: Callable[[Exchange], Awaitable[Response | None]]
+    answers: Mapping[str, Any]
+    status: int = 200
+    query: type[Input] = NoQuery
+    bodies: Mapping[str, Any] = {}
+    headers: tuple[str, ...] = ()
+
+
+class Exchange:
+    """A request with a valid token.
+
+    Attributes:
+        names: The decoded parameters of the path.
+        query: An instance of the route's `query`.
+        body: The body, once it has been read.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        caller: Caller,
+        scope: Scope,
+        receive: Receive,
+        send: Send,
+        headers: dict[bytes, bytes],
+    ) -> None:
+        self.client = client
+        self.caller = caller
+        self.scope = scope
+        self.send = send
+        self._receive = receive
+        self._headers = headers
+        self.route_name = ""
+        self.names: dict[str, str] = {}
+        self.query: Any = None
+        self.body = b""
+
+    def header(self, name: bytes) -> str | None:
+        """Return the value of a header, whose name is given in lower case."""
+        value = self._headers.get(name)
+        if value is None:
+            return None
+        return value.decode("latin-1").strip(" \t")
+
+    async def read_body(self, bytes_max: int) -> bytes:
+        """Read the whole body.
+
+        Raises:
+            Problem: It is too large, compressed, or too slow, or the token was removed meanwhile.
+            ClientDisconnect: It is incomplete.
+        """
+        if self._headers.get(b"content-encoding", b"identity").lower() != b"identity":
+            raise Problem(415, "NotSupported", "send the body without a Content-Encoding")
+        announced = self._headers.get(b"content-length", b"")
+        if announced.isdigit() and (len(announced) > 18 or int(announced) > bytes_max):
+            raise _too_large(bytes_max)
+        body = bytearray()
+        while True:
+            try:
+                async with asyncio.timeout(BODY_S):
+                    message = await self._receive()
+            except TimeoutError:
+                raise Problem(408, "Timeout", f"no part of the body has arrived for {BODY_S:g} s") from None
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            body += message.get("body", b"")
+            if len(body) > bytes_max:
+                raise _too_large(bytes_max)
+            if not message.get("more_body"):
+                break
+        if self.caller.is_removed:
+            raise unauthorized()
+        self.body = bytes(body)
+        return self.body
+
+    async def read_json(self, kind: type[T], *, default: bytes = b"") -> T:
+        """Read the body as JSON of this type, whatever its Content-Type. `default` replaces an empty body."""
+        body = await self.read_body(JSON_BYTES_MAX)
+        try:
+            return msgspec.json.decode(body or default, type=kind)
+        except RecursionError:
+            raise invalid(f"the body is nested more than {DEPTH_MAX} levels deep") from None
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise invalid(f"the body is not the JSON that this route takes: {error}") from None
+
+    def waiting(self) -> Wait:
+        """Return a context for a long wait. The body must have been read, if the route has one."""
+        return Wait(self.caller, self._receive)
+
+
+class Wait:
+    """A block that ends when the caller disconnects, its token is removed, or the gateway stops.
+
+    It raises ClientDisconnect in the first case, and else a Problem.
+    """
+
+    def __init__(self, caller: Caller, receive: Receive) -> None:
+        self._caller = caller
+        self._receive = receive
+        self._scope = asyncio.timeout(None)
+        self._reason: Exception | None = None
+        self._listener: asyncio.Task[None] | asyncio.TimerHandle | None = None
+
+    async def __aenter__(self) -> None:
+        if self._caller.is_removed:
+            raise unauthorized()
+        if len(self._caller.waits) >= WAITS_MAX:
+            detail = f"this token has {WAITS_MAX:,} event streams, waits and calls open, which is the limit"
+            raise Problem(429, "LimitReached", detail)
+        await self._scope.__aenter__()
+        self._caller.waits.add(self._end)
+        self._listener = asyncio.get_running_loop().call_later(LISTEN_AFTER_S, self._start_listening)
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
+        assert self._listener is not None
+        self._listener.cancel()
+        self._caller.waits.discard(self._end)
+        try:
+            await self._scope.__aexit__(kind, error, trace)
+        except TimeoutError:
+            assert self._reason is not None
+            raise self._reason from None
+
+    def _start_listening(self) -> None:
+        self._listener = asyncio.create_task(self._listen())
+
+    async def _listen(self) -> None:
+        while (await self._receive())["type"] != "http.disconnect":
+            pass
+        self._end(ClientDisconnect())
+
+    def _end(self, reason: Exception) -> None:
+        if self._reason is None:
+            self._reason = reason
+            self._scope.reschedule(0)
+
+
+def _too_large(bytes_max: int) -> Problem:
+    return Problem(413, "TooLarge", f"the body of this request may have at most {bytes_max:,} bytes")
+
+
+def read_headers(scope: Scope) -> dict[bytes, bytes]:
+    """Return a request's headers, with repeated ones joined as a list. Raises: Problem."""
+    headers = dict(scope["headers"])
+    if len(headers) == len(scope["headers"]):
+        return headers
+    lists: dict[bytes, list[bytes]] = {}
+    for name, value in scope["headers"]:
+        lists.setdefault(name, []).append(value)
+        if name in _ONLY_ONCE and len(lists[name]) > 1:
+            raise invalid(f"the header {name.decode()} may be sent only once")
+    return {name: b", ".join(values) for name, values in lists.items()}
+
+
+def read_query(query_string: bytes, kind: type[T]) -> T:
+    """Return a request's query as an instance of `kind`. Raises: Problem."""
+    if not query_string:
+        return kind()
+    try:
+        pairs = parse_qsl(query_string.decode(), keep_blank_values=True, errors="strict", max_num_fields=16)
+        fields = dict(pairs)
+        if len(fields) < len(pairs):
+            raise ValueError("a parameter is repeated")
+        return msgspec.convert(fields, kind, strict=False)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise invalid(f"the query is invalid: {error}") from None
+
+
+def json_response(content: Any, status: int = 200) -> Response:
+    """Return an answer with this JSON as its body."""
+    return Response(msgspec.json.encode(content), status, media_type=JSON)
+
+
+def protected(response: Response) -> Response:
+    """Add the headers that keep caches from storing an answer, and browsers from showing it as a page."""
+    response.raw_headers.extend(_SAFETY)
+    return response

@@ -1,0 +1,94 @@
+"""The OpenAPI document, made from the table of routes and the types that check the requests."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.gateway import problems
+from zcluster.gateway.exchange import Route
+
+_PARAMETER: Final = re.compile(r"\{(\w+)(?::path)?\}")
+_REFERENCE: Final = "#/components/schemas/{name}"
+
+
+def document(routes: Sequence[Route], root_path: str) -> dict[str, Any]:
+    """Return the document, in OpenAPI 3.1, of a gateway that is mounted at `root_path`."""
+    schemas: dict[str, Any] = {}
+    paths: dict[str, dict[str, Any]] = {}
+    for route in routes:
+        path = _PARAMETER.sub(r"{\1}", route.path)
+        paths.setdefault(path, {})[route.method.lower()] = _operation(route, schemas)
+    paths["/health"] = {
+        "get": {
+            "operationId": "health",
+            "summary": "Say whether the gateway can reach the store.",
+            "security": [],
+            "responses": {"200": {"description": "OK"}, "default": _problem(schemas)},
+        }
+    }
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "zcluster", "version": "1"},
+        "servers": [{"url": root_path or "/"}],
+        "security": [{"token": []}],
+        "paths": paths,
+        "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+    }
+
+
+def _operation(route: Route, schemas: dict[str, Any]) -> dict[str, Any]:
+    parameters: list[dict[str, Any]] = []
+    for name in _PARAMETER.findall(route.path):
+        parameters.append({"name": name, "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}})
+    for field in msgspec.structs.fields(route.query):
+        parameters.append({"name": field.name, "in": "query", "schema": _without_null(msgspec.json.schema(field.type))})
+    for name in route.headers:
+        parameters.append({"name": name, "in": "header", "schema": {"type": "string"}})
+    success: dict[str, Any] = {"description": HTTPStatus(route.status).phrase}
+    if route.answers:
+        success["content"] = _content(route.answers, schemas)
+    responses = {str(route.status): success, "default": _problem(schemas)}
+    if route.method == "GET" and "If-None-Match" in route.headers:
+        responses["304"] = {"description": "Not Modified"}
+    operation = {
+        "operationId": route.handle.__name__,
+        "summary": inspect.getdoc(route.handle) or "",
+        "parameters": parameters,
+        "responses": responses,
+    }
+    if route.bodies:
+        operation["requestBody"] = {"content": _content(route.bodies, schemas)}
+    return operation
+
+
+def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
+    """Remove null from the choices of a query parameter, which is left out instead."""
+    choices = [choice for choice in schema.get("anyOf", [schema]) if choice != {"type": "null"}]
+    if len(choices) == 1:
+        return dict(choices[0])
+    return {"anyOf": choices}
+
+
+def _problem(schemas: dict[str, Any]) -> dict[str, Any]:
+    return {"description": "An error", "content": _content({problems.MEDIA_TYPE: problems.ProblemBody}, schemas)}
+
+
+def _content(kinds: Mapping[str, Any], schemas: dict[str, Any]) -> dict[str, Any]:
+    """Describe bodies by media type, and add the schemas that they refer to."""
+    content = {}
+    for media_type, kind in kinds.items():
+        if kind is bytes:
+            content[media_type] = {"schema": {"type": "string", "format": "binary"}}
+        elif kind is str:
+            content[media_type] = {}
+        else:
+            (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE)
+            schemas.update(components)
+            content[media_type] = {"schema": schema}
+    return content

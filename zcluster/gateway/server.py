@@ -1,0 +1,155 @@
+"""The gateway's own HTTP server: uvicorn, with limits on connections that it lacks."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+from collections.abc import Callable
+from typing import Any, Final
+
+import httptools
+import uvicorn
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from zcluster.api import Client
+from zcluster.errors import Conflict
+from zcluster.gateway.application import Gateway
+from zcluster.gateway.problems import Problem
+from zcluster.transport.limits import raise_open_files
+
+HEAD_BYTES_MAX: Final = 64 << 10
+HEAD_S: Final = 30.0
+IDLE_S: Final = 120
+"""Longer than proxies and most clients keep an idle connection, so that they close it first and lose no request."""
+STALLED_S: Final = 60
+GRACE_S: Final = 2
+
+
+class _Connection(HttpToolsProtocol):
+    """Bounds the size and duration of a request's head, and serves a request that offers an upgrade.
+
+    Java's client and `curl --http2` offer HTTP/2 in this way. The parser would drop the body of such a request.
+    """
+
+    _head_bytes = 0
+    _deadline: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self._deadline = self.loop.call_later(HEAD_S, transport.close)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._note_progress()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self._unset_keepalive_if_required()
+        self._head_bytes += len(data)
+        try:
+            try:
+                self.parser.feed_data(data)
+            except httptools.HttpParserUpgrade as upgrade:
+                head = self._head_without_upgrade()
+                self.parser = httptools.HttpRequestParser(self)
+                self.parser.feed_data(head + data[upgrade.args[0] :])
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
+            return
+        if self._head_bytes > HEAD_BYTES_MAX:
+            self._refuse(Problem(431, "TooLarge", f"a request's head may have at most {HEAD_BYTES_MAX:,} bytes"))
+        elif self._head_bytes and self._deadline is None:
+            self._deadline = self.loop.call_later(HEAD_S, self.transport.close)
+
+    def on_headers_complete(self) -> None:
+        self._note_progress()
+        if not self.parser.should_upgrade():
+            super().on_headers_complete()
+
+    def on_body(self, body: bytes) -> None:
+        self._note_progress()
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self._note_progress()
+        if not self.parser.should_upgrade():
+            super().on_message_complete()
+
+    def _note_progress(self) -> None:
+        self._head_bytes = 0
+        if self._deadline is not None:
+            self._deadline.cancel()
+            self._deadline = None
+
+    def _head_without_upgrade(self) -> bytes:
+        lines = [b"%b %b HTTP/1.1" % (self.parser.get_method(), self.url)]
+        lines += [b"%b: %b" % (name, value) for name, value in self.headers if name != b"upgrade"]
+        return b"\r\n".join([*lines, b"", b""])
+
+    def _refuse(self, problem: Problem) -> None:
+        """Close the connection. Say why, unless that could pass for the answer to an earlier request."""
+        if (
+            self.cycle is None
+            or self.cycle.response_complete
+            or (self.cycle.more_body and not self.cycle.response_started)
+        ):
+            response = problem.response()
+            lines = [f"HTTP/1.1 {problem.body.status} {problem.body.title}".encode(), b"connection: close"]
+            lines += [b"%b: %b" % header for header in response.raw_headers]
+            self.transport.write(b"\r\n".join([*lines, b"", bytes(response.body)]))
+        self.transport.close()
+
+
+class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config, gateway: Gateway, on_ready: Callable[[], object]) -> None:
+        super().__init__(config)
+        self._gateway = gateway
+        self._on_ready = on_ready
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        gc.freeze()
+        gc.set_threshold(50_000, 20, 50)
+        self._on_ready()
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._gateway.end_waits()
+        await super().shutdown(sockets)
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a listening socket. The port 0 stands for a free one.
+
+    Raises:
+        Conflict: The address is in use, or is not one of this machine.
+    """
+    family = socket.AF_INET
+    if ":" in host:
+        family = socket.AF_INET6
+    try:
+        listener = socket.create_server((host, port), family=family, backlog=2048)
+    except (OSError, TypeError) as error:
+        reason = str(getattr(error, "strerror", None) or error).partition(" (while")[0]
+        raise Conflict(f"the gateway cannot listen on {host}, port {port}: {reason}; choose another") from None
+    if hasattr(socket, "TCP_USER_TIMEOUT"):  # connections inherit it, and end if their reader takes nothing for so long
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALLED_S * 1000)
+    return listener
+
+
+def serve(client: Client, listener: socket.socket, on_ready: Callable[[], object]) -> None:
+    """Serve until SIGTERM or SIGINT. Running requests then get GRACE_S seconds, and the signal is raised again."""
+    raise_open_files()
+    gateway = Gateway(client)
+    config = uvicorn.Config(
+        gateway,
+        http=_Connection,
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        timeout_keep_alive=IDLE_S,
+        timeout_graceful_shutdown=GRACE_S,
+    )
+    _Server(config, gateway, on_ready).run([listener])

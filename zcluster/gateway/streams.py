@@ -1,0 +1,197 @@
+"""The routes of the streams: appending, reading a page, and following."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from datetime import datetime
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+from starlette.responses import Response
+
+from zcluster.coordination.steps import POLL_S, is_outage
+from zcluster.errors import Error
+from zcluster.gateway import receipts, transactions
+from zcluster.gateway.events import CHUNK_BYTES, HEARTBEAT, HEARTBEAT_S, event, position, send_events
+from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
+from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
+from zcluster.gateway.problems import invalid
+from zcluster.gateway.transactions import Plan
+from zcluster.gateway.values import Input, value_fields
+from zcluster.streams.aio import AsyncStream
+from zcluster.streams.handle import WAIT_S
+from zcluster.streams.records import NO_STREAM, Page, Record
+
+RECORDS: Final = "application/vnd.zcluster.records+json"
+RecordList = Annotated[list[NewRecord], Meta(min_length=1)]
+_OFFSET: Final = re.compile(r"-1|[0-9]{1,18}")
+
+
+class AppendQuery(Input):
+    key: str | None = None
+    expect: Natural | None = None
+
+
+class ReadQuery(Input):
+    start: Natural | Literal["end"] | None = None
+    limit: Annotated[int, Meta(ge=1, le=10_000)] | None = None
+    stream_id: Natural = NO_STREAM
+
+
+class Appended(msgspec.Struct):
+    """The offset of the first appended record."""
+
+    offset: int
+
+
+class StoredRecord(msgspec.Struct):
+    """A record with either `value` or `value_base64`."""
+
+    offset: int
+    key: str | None
+    time: datetime
+    value: str | UnsetType = UNSET
+    value_base64: str | UnsetType = UNSET
+
+
+class RecordPage(msgspec.Struct):
+    """Consecutive records. Pass `next` as `start` to get more, until it equals `end`.
+
+    A request with this `stream_id` fails if the stream has been deleted since.
+    """
+
+    records: list[StoredRecord]
+    next: int
+    end: int
+    stream_id: int
+
+
+async def append_records(exchange: Exchange) -> Response:
+    """Append the body as one record, or a list of records atomically."""
+    name = exchange.names["name"]
+    exchange.caller.require_write(f"streams/{name}")
+    stream = exchange.client.stream(name)
+    query: AppendQuery = exchange.query
+    media_type = (exchange.header(b"content-type") or "").partition(";")[0].strip().lower()
+    if media_type == RECORDS:
+        if query.key is not None:
+            raise invalid("in a list, each record has its own `key`; leave out ?key=")
+        records = await exchange.read_json(list[NewRecord])
+        if not records:
+            raise invalid("the list has no record")
+        exchange.route_name += f" {RECORDS}"  # the same bytes are another request under this media type
+    else:
+        value = await exchange.read_body(stream.backend.record_bytes_max)
+        records = [NewRecord(key=query.key, value_base64=value)]
+    operation = AppendRecords(name, records, query.expect)
+    slot = receipts.slot_of(exchange)
+    if slot is None:
+        offsets = await stream.append_all(operation.items(), expect=query.expect)
+        return json_response(Appended(offsets.start))
+    applied = await transactions.apply(exchange.client, Plan([], [operation], []), slot)
+    return json_response(Appended(applied.results[0]["offset"]))
+
+
+async def read_records(exchange: Exchange) -> Response | None:
+    """Read one page of records. With `Accept: text/event-stream`, follow the stream; an event's id is its offset."""
+    name = exchange.names["name"]
+    exchange.caller.require_read(f"streams/{name}")
+    stream = exchange.client.stream(name)
+    query: ReadQuery = exchange.query
+    follows = EVENTS in (exchange.header(b"accept") or "").lower()
+    last_id = exchange.header(b"last-event-id")
+    start: int | None
+    if follows and last_id:
+        if not _OFFSET.fullmatch(last_id):
+            raise invalid("Last-Event-ID must be the offset of a record")
+        start = int(last_id) + 1
+    elif query.start == "end":
+        start = (await stream.info()).end
+    else:
+        start = query.start
+    if follows:
+        await send_events(exchange, _follow(stream, start, query.stream_id, query.limit))
+        return None
+    page = await stream.fetch(start, stream_id=query.stream_id)
+    records = [_stored(record) for record in page.records[: query.limit or 1_000]]
+    return json_response(RecordPage(records, page.start + len(records), page.end, page.stream_id))
+
+
+def _stored(record: Record) -> StoredRecord:
+    return StoredRecord(record.offset, record.key, record.time, **value_fields(record.value))
+
+
+async def _follow(stream: AsyncStream, start: int | None, stream_id: int, limit: int | None) -> AsyncGenerator[bytes]:
+    """Yield the records from `start` on, also through outages."""
+    page = await stream.fetch(start, stream_id=stream_id)
+    yield position(page.start - 1)
+    remaining = limit
+    while True:
+        chunk = bytearray()
+        for record in page.records[:remaining]:
+            chunk += event(_stored(record), event_id=record.offset)
+            if len(chunk) >= CHUNK_BYTES:
+                yield bytes(chunk)
+                chunk.clear()
+        if chunk:
+            yield bytes(chunk)
+        if remaining is not None:
+            remaining -= len(page.records)
+            if remaining <= 0:
+                return
+        page = page._replace(start=page.start + len(page.records), records=[])
+        heartbeat_at = time.monotonic() + HEARTBEAT_S
+        while not page.records:
+            try:
+                async with asyncio.timeout(heartbeat_at - time.monotonic()):
+                    page = await _next_page(stream, page)
+            except (Error, TimeoutError) as error:
+                if isinstance(error, Error) and not is_outage(error):
+                    raise
+                await asyncio.sleep(POLL_S)
+            if not page.records and time.monotonic() >= heartbeat_at:
+                yield HEARTBEAT
+                heartbeat_at = time.monotonic() + HEARTBEAT_S
+
+
+class _Notice:
+    """Receives the notice of a new record, from any thread."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.arrived = asyncio.Event()
+
+    def receive(self, answer: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self.arrived.set)
+
+
+async def _next_page(stream: AsyncStream, last: Page) -> Page:
+    """Wait for records at `last.start`. The page may be empty. Idle readers of a cluster share one standing request."""
+    if last.start == last.end:
+        notice = _Notice()
+        if not stream.backend.notify_of_record(stream.name, last.start, last.stream_id, notice):
+            return await stream.fetch(last.start, stream_id=last.stream_id, wait=WAIT_S)
+        await notice.arrived.wait()
+    return await stream.fetch(last.start, stream_id=last.stream_id)
+
+
+_PATH: Final = "/v1/streams/{name:path}"
+ROUTES: Final = (
+    Route(
+        "POST",
+        _PATH,
+        append_records,
+        {JSON: Appended},
+        200,
+        AppendQuery,
+        {BYTES: bytes, RECORDS: RecordList},
+        (receipts.HEADER,),
+    ),
+    Route("GET", _PATH, read_records, {JSON: RecordPage, EVENTS: str}, query=ReadQuery, headers=("Last-Event-ID",)),
+)

@@ -1,0 +1,115 @@
+"""Values as JSON: stored bytes, the arguments that callers send, and the results that they get. Pure."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, UnsetType, field
+
+from zcluster.gateway.problems import invalid
+from zcluster.jobs.packing import MARK
+
+DEPTH_MAX: Final = 64
+_ATOMS: Final = frozenset({type(None), bool, int, float, str})
+
+
+class Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """A part of a request. A misspelt field is an error."""
+
+
+class WithValue(Input, kw_only=True):
+    """Bytes in a request: text in `value`, or any bytes in `value_base64`."""
+
+    value: str | UnsetType = UNSET
+    value_base64: bytes | UnsetType = UNSET
+
+    def data(self) -> bytes:
+        """Return the bytes. Raises: Problem, unless exactly one of the fields is set."""
+        if self.value is not UNSET and self.value_base64 is UNSET:
+            return self.value.encode()
+        if self.value is UNSET and self.value_base64 is not UNSET:
+            return self.value_base64
+        raise invalid("give either `value` or `value_base64`")
+
+
+class Arguments(Input, kw_only=True):
+    """The arguments of a call."""
+
+    args: list[Any] = field(default_factory=list)
+    kwargs: dict[str, Any] = field(default_factory=dict)
+
+
+def value_fields(value: bytes | None) -> dict[str, Any]:
+    """Return the field that carries stored bytes in an answer.
+
+    >>> value_fields(b"tea"), value_fields(b"\\xff")
+    ({'value': 'tea'}, {'value_base64': '/w=='})
+    """
+    if value is None:
+        return {"value": None}
+    try:
+        return {"value": value.decode()}
+    except UnicodeDecodeError:
+        return {"value_base64": base64.b64encode(value).decode()}
+
+
+def check_plain(*values: Any) -> None:
+    """Refuse JSON that is nested too deeply, or that has the key by which stored jobs mark their own notes.
+
+    Raises: Problem.
+    """
+    level = list(values)
+    for _ in range(DEPTH_MAX + 1):
+        inner: list[Any] = []
+        for value in level:
+            if type(value) is list:
+                inner.extend(value)
+            elif type(value) is dict:
+                if MARK in value:
+                    raise invalid(f"the key {MARK!r} is reserved")
+                inner.extend(value.values())
+        if _ATOMS.issuperset(map(type, inner)):
+            return
+        level = inner
+    raise invalid(f"a value is nested more than {DEPTH_MAX} levels deep")
+
+
+def jsonable(value: Any) -> Any:
+    """Convert a result of user code to JSON's types. Arrays become lists, and bytes become text or {"base64": ...}.
+
+    Raises:
+        TypeError, ValueError, RecursionError: The value has no such form.
+    """
+    if type(value) in _ATOMS:
+        return value
+    if isinstance(value, list | tuple | set | frozenset):
+        if _ATOMS.issuperset(map(type, value)):
+            return list(value)
+        return [jsonable(item) for item in value]
+    if isinstance(value, dict):
+        return {_key_text(key): jsonable(item) for key, item in value.items()}
+    if isinstance(value, bytes | bytearray | memoryview):
+        try:
+            return bytes(value).decode()
+        except UnicodeDecodeError:
+            return {"base64": base64.b64encode(value).decode()}
+    if hasattr(value, "tolist"):
+        return jsonable(value.tolist())
+    return jsonable(msgspec.to_builtins(value, builtin_types=(bytes, bytearray), enc_hook=_unwrap))
+
+
+def _unwrap(value: Any) -> Any:
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    if hasattr(value, "model_dump"):
+        return value.model_dump()
+    raise TypeError(f"a {type(value).__name__} has no form in JSON")
+
+
+def _key_text(key: Any) -> str:
+    plain = jsonable(key)
+    if isinstance(plain, str):
+        return plain
+    return msgspec.json.encode(plain).decode()
