@@ -4,46 +4,52 @@ site_description: A whole distributed system on one machine
 nav: # in the order of docs/README.md
   - Start: README.md
   - Contents: docs/README.md
-  - Tutorial:
+  - Start here:
       - docs/install.md
       - docs/tutorial.md
-  - Guides:
+      - docs/troubleshooting.md
+      - docs/limits.md
+  - Background jobs:
+      - docs/jobs.md
+      - docs/job-controls.md
+      - docs/job-runners.md
+      - docs/job-monitoring.md
+  - Applications:
+      - docs/deploying.md
+      - docs/services.md
+      - docs/web.md
+      - docs/gateway.md
+  - Shared data:
       - docs/store.md
       - docs/coordination.md
       - docs/streams.md
       - docs/consumer-groups.md
       - docs/objects.md
+  - Parallel computing:
       - docs/tasks.md
       - docs/pipelines.md
       - docs/actors.md
-      - docs/services.md
       - docs/map-reduce.md
       - docs/hadoop-streaming.md
-      - docs/jobs.md
-      - docs/web.md
-      - docs/gateway.md
-      - docs/sharing.md
-      - docs/job-controls.md
-      - docs/deploying.md
-      - docs/job-runners.md
-      - docs/job-monitoring.md
+  - Running a cluster:
       - docs/command-line.md
-      - docs/faults.md
-      - docs/testing.md
-      - docs/checking.md
-      - docs/simulator.md
-      - docs/benchmarking.md
       - docs/operations.md
       - docs/moving.md
       - docs/metrics.md
+      - docs/sharing.md
       - docs/adapters.md
-      - examples/README.md
+  - Testing and measuring:
+      - docs/testing.md
+      - docs/faults.md
+      - docs/checking.md
+      - docs/simulator.md
+      - docs/benchmarking.md
   - Reference:
       - docs/reference.md
       - docs/status.md
       - docs/events.md
       - docs/performance.md
-      - benchmarks/README.md
+      - examples/README.md
       - docs/glossary.md
       - Python API: # written by bin/docs
           - reference/clusters-and-clients.md
@@ -62,6 +68,7 @@ nav: # in the order of docs/README.md
       - docs/extending.md
       - docs/paxos.md
       - docs/decisions.md
+      - benchmarks/README.md
       - CONTRIBUTING.md
 theme:
   name: material
