@@ -68,10 +68,13 @@ class Heap:
             self._compact_at = max(1024, 2 * len(self._items))
 
     def peek(self) -> Entry | None:
+        """Return the current entry with the lowest rank, dropping the outdated ones before it."""
         items = self._items
         while items and not items[0][3].current:
             heapq.heappop(items)
-        return items[0][3] if items else None
+        if not items:
+            return None
+        return items[0][3]
 
     def pop(self) -> None:
         heapq.heappop(self._items)
@@ -89,7 +92,8 @@ class Deadlines:
         return len(self._members)
 
     def add(self, entry: Entry) -> None:
-        if (time := self._time_of(entry.record)) != NEVER and entry.id not in self._members:
+        time = self._time_of(entry.record)
+        if time != NEVER and entry.id not in self._members:
             self._members[entry.id] = entry
             self._heap.push(time, entry.record.queued, entry)
 
@@ -97,13 +101,16 @@ class Deadlines:
         self._members.pop(entry.id, None)
 
     def first(self) -> Entry | None:
+        """Return the member with the earliest time. Discarded entries leave the heap only here."""
         while (entry := self._heap.peek()) is not None and entry.id not in self._members:
             self._heap.pop()
         return entry
 
     def next_time(self) -> int:
         entry = self.first()
-        return NEVER if entry is None else self._time_of(entry.record)
+        if entry is None:
+            return NEVER
+        return self._time_of(entry.record)
 
     def pop(self) -> Entry:
         entry = self.first()
@@ -111,7 +118,7 @@ class Deadlines:
         return self._members.pop(entry.id)
 
     def oldest(self, count: int) -> list[Entry]:
-        """Return those that ended first."""
+        """Return the `count` members that ended first."""
         return heapq.nsmallest(count, self._members.values(), key=lambda entry: entry.record.ended)
 
 
@@ -133,12 +140,16 @@ class Line:
 
 
 def ready_rank(entry: Entry) -> Rank:
+    """Return the sort key of ready jobs: the highest priority first, and then the oldest."""
     return -entry.record.priority, entry.record.queued, entry.id
 
 
 def _kept_until(record: JobRecord) -> int:
+    """Return the time at which an ended job is to be deleted."""
     keep = record.keep_failed if record.state == "failed" else record.keep
-    return NEVER if keep is None else record.ended + keep
+    if keep is None:
+        return NEVER
+    return record.ended + keep
 
 
 class Backlog:
@@ -151,8 +162,8 @@ class Backlog:
         active: the jobs that have a job runner, by id.
         active_by_function: their numbers.
         replaced: waiting jobs that must be cancelled, because a newer one replaces them.
-        signals: REF -> names.
-        unowned_signals: the REFs among those whose job may be gone.
+        signals: a job's reference (see `records.reference`) -> the names of the signals that it has been sent.
+        unowned_signals: the references among those whose job may be gone.
         totals: the number of jobs that were seen to end, by state.
         history: the done and cancelled jobs, until they are taken for deletion.
         expiring: function -> its waiting jobs that must begin by some time.
@@ -183,7 +194,7 @@ class Backlog:
 
     # -- changes ------------------------------------------------------------------------------------------------------
     def put(self, job_id: str, value: bytes, record: JobRecord) -> None:
-        """Take a new version of a job."""
+        """Record a new version of a job, which replaces the previous one in all indexes."""
         entry = Entry(job_id, value, record)
         old = self.jobs.get(job_id)
         self.jobs[job_id] = entry
@@ -208,6 +219,7 @@ class Backlog:
             self._disown_signals(old)
 
     def set_signal(self, ref: str, name: str, exists: bool) -> None:
+        """Record that a signal for the job with this reference was stored or deleted. That may end its wait."""
         names = self.signals.setdefault(ref, set())
         if exists:
             names.add(name)
@@ -223,8 +235,11 @@ class Backlog:
             self._check_delay(entry)
 
     def job_of(self, ref: str) -> Entry | None:
+        """Return the job with this reference. A later job with the same id does not count."""
         entry = self.jobs.get(id_of(ref))
-        return entry if entry is not None and reference(entry.id, entry.record.created) == ref else None
+        if entry is None or reference(entry.id, entry.record.created) != ref:
+            return None
+        return entry
 
     def advance(self, now: int) -> None:
         """End the delays that are over at `now`. NEVER ends all of them."""
@@ -235,9 +250,12 @@ class Backlog:
 
     def next_due(self) -> int:
         entry = self._timers.peek()
-        return NEVER if entry is None else entry.record.due
+        if entry is None:
+            return NEVER
+        return entry.record.due
 
     def _index(self, entry: Entry) -> None:
+        """Add a version of a job to the counts, and to the indexes that its state calls for."""
         record = entry.record
         self._counts[record.function, record.state] += 1
         if record.runner:
@@ -262,6 +280,7 @@ class Backlog:
             self.history.add(entry)
 
     def _unindex(self, entry: Entry) -> None:
+        """Undo `_index` for a version that is outdated. The heaps drop it later."""
         record = entry.record
         entry.current = False
         self._counts[record.function, record.state] -= 1
@@ -277,7 +296,10 @@ class Backlog:
             self.replaced.pop(entry.id, None)
         if record.ended:
             self._failed.pop(entry.id, None)
-            (self._dead_letters if record.state == "failed" else self.history).discard(entry)
+            if record.state == "failed":
+                self._dead_letters.discard(entry)
+            else:
+                self.history.discard(entry)
             return
         if record.function in self.expiring:
             self.expiring[record.function].discard(entry)
@@ -285,16 +307,23 @@ class Backlog:
             self._count_hook(entry, -1)
 
     def _count_hook(self, entry: Entry, change: int) -> None:
-        if (job_id := hooked_id(entry.id, entry.record)) is None:
+        """Count the job of a failure hook in (1) or out (-1). After its last hook, a failed job may be deleted."""
+        job_id = hooked_id(entry.id, entry.record)
+        if job_id is None:
             return
         self._hooks[job_id] += change
         if not self._hooks[job_id]:
             del self._hooks[job_id]
-            if (failed := self._held_for_hooks.pop(job_id, None)) is not None and failed.current:
+            failed = self._held_for_hooks.pop(job_id, None)
+            if failed is not None and failed.current:
                 self._dead_letters.add(failed)
 
     def _disown_signals(self, entry: Entry) -> None:
-        if self.signals and (ref := reference(entry.id, entry.record.created)) in self.signals:
+        """Mark the signals of a job that is gone, so that they can be deleted."""
+        if not self.signals:
+            return
+        ref = reference(entry.id, entry.record.created)
+        if ref in self.signals:
             self.unowned_signals[ref] = None
 
     def _check_delay(self, entry: Entry) -> None:
@@ -312,6 +341,7 @@ class Backlog:
 
     # -- keys ---------------------------------------------------------------------------------------------------------
     def _join_line(self, entry: Entry) -> None:
+        """Add a job to the line of its key, and note the waiting jobs there that a newer one replaces."""
         record = entry.record
         line = self.lines.get(record.key) or self.lines.setdefault(record.key, Line())
         line.size += 1
@@ -331,10 +361,15 @@ class Backlog:
                 self.replaced[older.id] = line.replaceable.pop(older.id)
 
     def _advance_line(self, key: str) -> None:
+        """Offer the first waiting job of a key's line, or drop the line if it is empty."""
         line = self.lines.get(key)
-        if line is not None and not line.size:
+        if line is None:
+            return
+        if not line.size:
             del self.lines[key]
-        elif line is not None and (first := line.waiting.peek()) is not None:
+            return
+        first = line.waiting.peek()
+        if first is not None:
             self.offer(first)
 
     # -- ready jobs ---------------------------------------------------------------------------------------------------
@@ -348,7 +383,7 @@ class Backlog:
         return not line.active and line.waiting.peek() is entry and entry.id not in self.replaced
 
     def offer(self, entry: Entry) -> None:
-        """Make a job ready if nothing holds it back. Also returns a job from `pop_ready` that was not claimed."""
+        """Make a job ready if nothing holds it back. This also puts back a popped job that was not claimed."""
         if entry.current and not entry.offered and self._can_start(entry):
             entry.offered = True
             self._ready[entry.record.function].push(-entry.record.priority, entry.record.queued, entry)
@@ -373,7 +408,10 @@ class Backlog:
 
     # -- ended jobs ---------------------------------------------------------------------------------------------------
     def next_deletion(self) -> int:
-        return 0 if len(self.history) > KEPT_MAX else min(self.history.next_time(), self._dead_letters.next_time())
+        """Return the time at which the next ended job is to be deleted. 0 means at once."""
+        if len(self.history) > KEPT_MAX:
+            return 0
+        return min(self.history.next_time(), self._dead_letters.next_time())
 
     def pop_deletable(self, now: int) -> Iterator[Entry]:
         """Take the ended jobs whose time is over. A failed one comes only once its hooks have ended."""
@@ -392,18 +430,22 @@ class Backlog:
         return {function for (function, _), count in self._counts.items() if count}
 
     def summary(self) -> SummaryRecord:
-        self._counts = +self._counts
+        """Return the counts and figures that the senior job runner stores for readers of the queue."""
+        self._counts = +self._counts  # drops the counts that are 0
         functions: dict[str, dict[str, int]] = {}
         for (function, state), count in sorted(self._counts.items()):
             functions.setdefault(function, {})[state] = count
-        first = [*filter(None, map(self.peek_ready, functions))]
+        next_to_start = [*filter(None, map(self.peek_ready, functions))]
+        next_to_start += [entry for entry in self.active.values() if entry.record.parked]
         due: dict[str, int] = {}
-        for record in (entry.record for entry in first + [one for one in self.active.values() if one.record.parked]):
+        for entry in next_to_start:
+            record = entry.record
             due[record.function] = min(max(record.queued, record.due), due.get(record.function, NEVER))
         latest = [self.jobs[job_id] for job_id in islice(reversed(self._failed), 2_000)]
         failures = heapq.nlargest(RECENT_FAILURES_MAX, latest, key=lambda entry: entry.record.ended)
         totals = dict(sorted(self.totals.items()))
-        failed_ids, oldest_due = [entry.id for entry in failures], min(due.values(), default=0)
+        failed_ids = [entry.id for entry in failures]
+        oldest_due = min(due.values(), default=0)
         return SummaryRecord(
             FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, self.figures.describe(due)
         )
@@ -412,4 +454,6 @@ class Backlog:
 def _awaited_signal(record: JobRecord) -> str:
     """Return the signal for which a waiting job was suspended. After a claim, the record only remembers the wait."""
     wait = record.wait
-    return wait.signal if wait is not None and wait.pending else ""
+    if wait is None or not wait.pending:
+        return ""
+    return wait.signal

@@ -52,7 +52,9 @@ class Selection(NamedTuple):
 def _selection(
     states: tuple[str, ...], function: Function | str | None, older_than: options.Duration | None
 ) -> Selection:
-    age = 0 if older_than is None else options.checked_duration("older_than", older_than)
+    age = 0
+    if older_than is not None:
+        age = options.checked_duration("older_than", older_than)
     return Selection(states, function_name(function), time.time_ns() - age)
 
 
@@ -63,11 +65,13 @@ def purge(
     older_than: options.Duration | None,
     progress: Progress | None,
 ) -> Steps[int]:
+    """Delete the ended jobs that match, and return their number. A child stays while its parent may need it."""
     if state not in ("done", "failed", "cancelled"):
         raise InvalidInput(
             f"purge deletes jobs that are done, failed or cancelled, not {state!r}; cancel the others first"
         )
-    selection, sweep = _selection((state,), function, older_than), _Sweep(progress)
+    selection = _selection((state,), function, older_than)
+    sweep = _Sweep(progress)
     has_kept = False
 
     def decide(job: StoredJob) -> Steps[Write | None]:
@@ -80,16 +84,20 @@ def purge(
         return transitions.delete(QueueKeys(job.queue), job)
 
     while True:
-        has_kept, earlier = False, sweep.count
+        has_kept = False
+        count_before = sweep.count
         yield from sweep.run(queue, decide)
-        if not has_kept or sweep.count == earlier:  # else the parent of a child that was kept may be gone now
+        # A child was kept for its parent. If this pass has deleted that parent, another pass deletes the child.
+        if not has_kept or sweep.count == count_before:
             return sweep.count
 
 
 def _is_needed(parent: records.Parent) -> Steps[bool]:
     """Whether a child's parent may still ask for its result, also after a `retry`."""
     value = yield from read(QueueKeys(parent.queue).jobs + parent.id)
-    record = None if value is None else records.JOB.try_read(value)
+    if value is None:
+        return False
+    record = records.JOB.try_read(value)
     return record is not None and record.created == parent.created and record.state != "done"
 
 
@@ -101,14 +109,20 @@ def cancel_all(
     running: bool,
     progress: Progress | None,
 ) -> Steps[int]:
+    """Cancel the jobs that match, and return their number. With `running`, running jobs match too."""
     if state not in ("waiting", "running", "failed"):
         raise InvalidInput(f"cancel_all takes jobs that are waiting, running or failed, not {state!r}")
-    states = (state, "running") if options.checked_flag("running", running) else (state,)
-    selection, sweep = _selection(states, function, older_than), _Sweep(progress)
+    states: tuple[str, ...] = (state,)
+    if options.checked_flag("running", running):
+        states = (state, "running")
+    selection = _selection(states, function, older_than)
+    sweep = _Sweep(progress)
 
     def decide(job: StoredJob) -> Steps[Write | None]:
-        yield from ()
-        return transitions.cancel(QueueKeys(job.queue), job, time.time_ns()) if selection.matches(job.record) else None
+        yield from ()  # a `Decide` is a generator, although this one reads nothing
+        if not selection.matches(job.record):
+            return None
+        return transitions.cancel(QueueKeys(job.queue), job, time.time_ns())
 
     yield from sweep.run(queue, decide)
     return sweep.count
@@ -122,10 +136,16 @@ class _Sweep:
         self._progress = progress
 
     def run(self, queue: str | None, decide: Decide) -> Steps[None]:
-        """Raises: the error of an outage that lasts, with the count so far."""
+        """Go through the jobs of one queue, or of all queues, a page at a time. Wait out short outages.
+
+        Raises:
+            Error: A request has failed, or an outage has lasted too long. The message has the count so far.
+        """
         for name in (yield from named_queues(queue)):
-            keys, after, give_up_at = QueueKeys(name), None, 0.0
-            doubted: list[Write] = []
+            keys = QueueKeys(name)
+            after = None
+            give_up_at = 0.0
+            doubted: list[Write] = []  # the writes of a transaction whose outcome is unknown
             while True:
                 try:
                     yield from self._count_applied(doubted)
@@ -146,7 +166,8 @@ class _Sweep:
         page = yield from listing(keys.jobs, after, PAGE)
         writes = []
         for key, value in page.items():
-            if (write := (yield from _decided(keys, key, value, decide))) is not None:
+            write = yield from _decided(keys, key, value, decide)
+            if write is not None:
                 writes.append(write)
         for batch in _batches(writes):
             began = time.monotonic()
@@ -156,15 +177,19 @@ class _Sweep:
             yield Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (time.monotonic() - began)))
         if self._progress is not None:
             self._progress(self.count)
-        return next(reversed(page)) if len(page) == PAGE else None
+        if len(page) != PAGE:
+            return None
+        return next(reversed(page))
 
     def _commit_one(self, keys: QueueKeys, first: Write, decide: Decide, doubted: list[Write]) -> Steps[None]:
+        """Commit the write of one job. If the job has changed meanwhile, read it and decide again."""
         write: Write | None = first
         while write is not None and not (yield from self._commit([write], doubted)):
-            write = yield from _decided(keys, first.key, (yield from read(first.key)), decide)
+            value = yield from read(first.key)
+            write = yield from _decided(keys, first.key, value, decide)
 
     def _commit(self, writes: list[Write], doubted: list[Write]) -> Steps[bool]:
-        """Return False if one of the jobs has changed, or if they are too much for one transaction."""
+        """Commit writes in one transaction. Return False if a job has changed, or the transaction is too large."""
         try:
             if not (yield partial(transact, writes)):
                 return False
@@ -186,7 +211,11 @@ class _Sweep:
 
 
 def _decided(keys: QueueKeys, key: str, value: bytes | None, decide: Decide) -> Steps[Write | None]:
-    if value is None or (record := records.JOB.try_read(value)) is None:
+    """Decode a stored job, and return the write that `decide` chooses. Skip an absent or unreadable job."""
+    if value is None:
+        return None
+    record = records.JOB.try_read(value)
+    if record is None:
         return None
     return (yield from decide(StoredJob(keys.queue, key[len(keys.jobs) :], value, record)))
 

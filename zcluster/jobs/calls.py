@@ -37,6 +37,8 @@ PAGE: Final = 2_000
 
 
 class StoredJob(NamedTuple):
+    """A job as it was read from the store. `record` is `value` decoded."""
+
     queue: str
     id: str
     value: bytes
@@ -54,7 +56,10 @@ class Handle(msgspec.Struct, frozen=True, gc=False):
 
 # -- finding jobs -----------------------------------------------------------------------------------------------------
 def named_queues(queue: str | None) -> Steps[list[str]]:
-    return (yield from queue_names()) if queue is None else [options.checked_queue(queue)]
+    """Return a list of the given queue alone, or of all queues if `queue` is None."""
+    if queue is None:
+        return (yield from queue_names())
+    return [options.checked_queue(queue)]
 
 
 def _unknown(job_id: str) -> UnknownJob:
@@ -62,7 +67,12 @@ def _unknown(job_id: str) -> UnknownJob:
 
 
 def find(job_id: str, queue: str | None) -> Steps[str]:
-    """Return the queue of a job. Raises: UnknownJob; Conflict, if several queues have a job with this id."""
+    """Return the queue of a job.
+
+    Raises:
+        UnknownJob: No job has this id.
+        Conflict: If several queues have a job with this id.
+    """
     if not isinstance(job_id, str):
         raise WrongType(f"the id of a job is a string, not {type(job_id).__name__}")
     if len(job_id) > 2 * options.NAME_LENGTH_MAX or not job_id.isprintable():
@@ -79,7 +89,9 @@ def find(job_id: str, queue: str | None) -> Steps[str]:
 
 
 def function_name(function: Function | str | None) -> str | None:
-    return function if function is None or isinstance(function, str) else definition.required_spec(function).name
+    if function is None or isinstance(function, str):
+        return function
+    return definition.required_spec(function).name
 
 
 def select(
@@ -88,13 +100,15 @@ def select(
     """Return the jobs that match, in order of age. Keys are in the order of ids, so a limit saves no reads."""
     if state is not None and state not in STATES:
         raise InvalidInput(f"state must be one of {', '.join(STATES)}, not {state!r}")
-    name, newest = function_name(function), options.checked_flag("newest", newest)
+    name = function_name(function)
+    newest = options.checked_flag("newest", newest)
     if limit is not None:
         options.checked_integer("limit", limit, 0)
     selected: list[StoredJob] = []
     unreadable: list[StorageError] = []
     for queue_name in (yield from named_queues(queue)):
-        keys, after = QueueKeys(queue_name), None
+        keys = QueueKeys(queue_name)
+        after = None
         while page := (yield from listing(keys.jobs, after, PAGE)):
             for after, value in page.items():
                 try:
@@ -118,22 +132,28 @@ def _by_age(jobs: list[StoredJob], newest: bool) -> list[StoredJob]:
 
 
 def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
-    """Describe jobs as far as their records go. Until its first run, a record may not know of `hide_arguments`."""
-    runners, paused = {}, set()
+    """Describe jobs from their records, without reading their data keys.
+
+    Until a job's first run, its record may not know of `hide_arguments`. So the job runners' records are read too.
+    """
+    runners = {}
+    paused = set()
     for queue in {job.queue for job in jobs if job.record.state == "waiting" or not job.record.attempt}:
         runners[queue] = yield from live_runners(QueueKeys(queue), directory)
         if (yield from read(QueueKeys(queue).paused)) is not None:
             paused.add(queue)
-    hidden = {function for each in runners.values() for runner in each.values() for function in runner.hidden}
-    return [
-        job_info(
-            queue,
-            job_id,
-            replace(record, hidden=True) if record.function in hidden else record,
-            waiting_for=waiting_for(queue, record, runners.get(queue, {}), queue in paused),
-        )
-        for queue, job_id, _, record in jobs
-    ]
+    hidden_functions: set[str] = set()
+    for queue_runners in runners.values():
+        for runner in queue_runners.values():
+            hidden_functions.update(runner.hidden)
+    infos = []
+    for queue, job_id, _, record in jobs:
+        reason = waiting_for(queue, record, runners.get(queue, {}), queue in paused)
+        shown_record = record
+        if record.function in hidden_functions:
+            shown_record = replace(record, hidden=True)
+        infos.append(job_info(queue, job_id, shown_record, waiting_for=reason))
+    return infos
 
 
 # -- one job ----------------------------------------------------------------------------------------------------------
@@ -149,16 +169,23 @@ def _stored(job: Handle, key: str, value: bytes | None) -> StoredJob:
 
 
 def info(job: Handle, reveal: bool = False) -> Steps[JobInfo]:
-    return (yield from _full_info((yield from _load(job)), job.directory, options.checked_flag("reveal", reveal)))
+    """Read all that is known about a job. With `reveal`, include arguments that its function hides."""
+    stored = yield from _load(job)
+    return (yield from _full_info(stored, job.directory, options.checked_flag("reveal", reveal)))
 
 
 def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps[JobInfo]:
+    """Describe a job from its record and its data keys, which hold large values, steps, attempts and messages."""
     (brief,) = yield from describe([stored], directory)
-    record, data = stored.record, QueueKeys(stored.queue).data(stored.id, stored.record)
+    record = stored.record
+    data = QueueKeys(stored.queue).data(stored.id, record)
     values = yield from listing(data.prefix)
     is_hidden = brief.arguments_hidden and not reveal
-    arguments = b"" if is_hidden else values.get(data.arguments, record.arguments)
-    args, kwargs = shown_arguments(arguments) if arguments else ([], {})
+    arguments = values.get(data.arguments, record.arguments)
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    if arguments and not is_hidden:
+        args, kwargs = shown_arguments(arguments)
     steps = {key: records.STEP.read(key, value).at for key, value in values.items() if key.startswith(data.steps)}
     attempts = [records.ATTEMPT.read(key, value) for key, value in values.items() if key.startswith(data.attempts)]
     return replace(
@@ -178,14 +205,22 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
 
 
 def deadline_after(timeout: float | None) -> float:
-    """Return the monotonic time at which a wait ends. Raises: InvalidInput."""
+    """Return the monotonic time at which a wait ends.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if timeout is None or timeout == math.inf:
         return math.inf
     return time.monotonic() + options.checked_duration("timeout", timeout) / SECOND
 
 
 def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
-    """Wait for a job's end, also through outages. Raises: Timeout, which says why the job has not ended."""
+    """Wait for a job's end, also through outages.
+
+    Raises:
+        Timeout: The time limit has passed. The message says why the job has not ended.
+    """
     key = QueueKeys(job.queue).jobs + job.id
     while True:
         try:
@@ -206,7 +241,9 @@ def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
 
 
 def wait(job: Handle, deadline: float) -> Steps[JobInfo]:
-    return (yield from _full_info((yield from _until_ended(job, deadline)), job.directory))
+    """Wait until a job has ended, and describe it. `deadline` is a monotonic time."""
+    stored = yield from _until_ended(job, deadline)
+    return (yield from _full_info(stored, job.directory))
 
 
 class Update(NamedTuple):
@@ -217,7 +254,7 @@ class Update(NamedTuple):
 
 
 def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Update | None]:
-    """Wait until a job's state, attempt or progress differs from `last`. Return None if it has ended by then."""
+    """Wait until a job's state, attempt or progress differs from `last`. Return None if `last` shows its end."""
     if last is not None and last.info.state in ENDED:
         return None
 
@@ -242,6 +279,13 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
 
 
 def result(job: Handle, deadline: float) -> Steps[Any]:
+    """Wait until a job has ended, and return its decoded result.
+
+    Raises:
+        JobFailed: The job has failed or was cancelled.
+        UnknownJob: The job is no longer kept.
+        Timeout: The job has not ended by `deadline`, a monotonic time.
+    """
     stored = yield from _until_ended(job, deadline)
     record = stored.record
     if record.state != "done":
@@ -252,12 +296,21 @@ def result(job: Handle, deadline: float) -> Steps[Any]:
     signature = job.signature
     if signature is None:
         function = definition.defined.get(record.function)
-        signature = UNTYPED if function is None else signature_of(function)
+        signature = UNTYPED
+        if function is not None:
+            signature = signature_of(function)
     return signature.decode_result(data)
 
 
 def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | bool]) -> Steps[bool]:
-    """Read a job and commit the writes that `decide` returns, until they apply or it returns the answer instead."""
+    """Change a job by compare-and-swap, and start over if it has changed meanwhile.
+
+    Args:
+        decide: returns the writes to commit, or else the answer of this call if nothing is to be written.
+
+    Returns:
+        True once the writes are committed, or else the answer of `decide`.
+    """
     keys = QueueKeys(job.queue)
     while True:
         writes = decide(keys, (yield from _load(job)))
@@ -268,6 +321,7 @@ def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | 
 
 
 def cancel(job: Handle, running: bool) -> Steps[bool]:
+    """Cancel a waiting or failed job, and with `running` also a running one. Return whether it is cancelled now."""
     options.checked_flag("running", running)
 
     def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
@@ -280,8 +334,12 @@ def cancel(job: Handle, running: bool) -> Steps[bool]:
 
 
 def retry(job: Handle) -> Steps[bool]:
+    """Put a failed or cancelled job back into its queue. Return False for a job in any other state."""
+
     def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
-        return stored.record.state in ("failed", "cancelled") and [transitions.retry(keys, stored, CLOCK.read())]
+        if stored.record.state not in ("failed", "cancelled"):
+            return False
+        return [transitions.retry(keys, stored, CLOCK.read())]
 
     return _update(job, decide)
 

@@ -88,7 +88,10 @@ class BaseJobs(Generic[C]):
             transaction: add the job to this `kv.transaction()`. The job exists exactly if that is committed and
                 succeeds, and the transaction fails if the id or the `unique` text is taken.
             metadata: a small dict of plain values, for `JobInfo.metadata` and `Run.metadata`.
-        Raises: InvalidInput, WrongType.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            WrongType: A value has the wrong type.
         """
         return type(self)(self._client, self._directory, self._options.updated(options))
 
@@ -112,14 +115,21 @@ class Job(BaseJob["Client"], Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait until the job has ended, and return its result. The wait outlasts outages of the cluster.
 
-        Raises: JobFailed, with the traceback; JobCancelled; Timeout, which says why the job has not ended.
+        Raises:
+            JobFailed: The job has failed. The message has its traceback.
+            JobCancelled: The job was cancelled.
+            Timeout: The time limit has passed. The message says why the job has not ended.
         """
         deadline = calls.deadline_after(timeout)
         result: T = run(self._client.kv, calls.result(self._handle, deadline), deadline)
         return result
 
     def wait(self, timeout: float | None = None) -> JobInfo:
-        """Wait until the job is done, failed or cancelled, and return its `info`. Raises: Timeout."""
+        """Wait until the job is done, failed or cancelled, and return its `info`.
+
+        Raises:
+            Timeout: The time limit has passed.
+        """
         deadline = calls.deadline_after(timeout)
         return run(self._client.kv, calls.wait(self._handle, deadline), deadline)
 
@@ -130,7 +140,10 @@ class Job(BaseJob["Client"], Generic[T]):
     def updates(self, timeout: float | None = None) -> Iterator[JobInfo]:
         """Yield the job's `info` now, and whenever its state, attempt or progress has changed, until it has ended.
 
-        Changes in quick succession may come as one. `timeout` is for the whole iteration. Raises: Timeout.
+        Changes in quick succession may come as one. `timeout` is for the whole iteration.
+
+        Raises:
+            Timeout: The time limit has passed.
         """
         deadline, last = calls.deadline_after(timeout), None
         while last := run(self._client.kv, calls.next_update(self._handle, last, deadline), deadline):
@@ -158,9 +171,11 @@ class Job(BaseJob["Client"], Generic[T]):
 
         Args:
             id: makes the call safe to repeat. A further value with the same name and id is dropped, and returns True.
+
         Returns:
             False if the value comes too late: the job is done or cancelled, or its only `receive` of this name has
             timed out.
+
         Raises:
             WrongType, TooLarge: the value cannot be stored.
             Unknown: the value may have been stored. Send it again only if it has an id.
@@ -231,7 +246,9 @@ class Jobs(BaseJobs["Client"]):
     def get(self, id: str, queue: str | None = None) -> Job[Any]:
         """Return the handle of the job with this id.
 
-        Raises: UnknownJob; Conflict, if several queues have a job with this id and none is named.
+        Raises:
+            UnknownJob: No job has this id.
+            Conflict: If several queues have a job with this id and none is named.
         """
         return Job(self._client, Handle(run(self._client.kv, calls.find(id, queue)), id, self._directory))
 
@@ -268,7 +285,8 @@ class Jobs(BaseJobs["Client"]):
     def pause(self, queue: str | None = None) -> bool:
         """Start no further job of a queue, by default "default", until `resume`. Running jobs finish.
 
-        Returns: False if it was paused already.
+        Returns:
+            False if it was paused already.
         """
         return run(self._client.kv, controls.pause(self._one_queue(queue), self._directory))
 
@@ -333,7 +351,10 @@ class Jobs(BaseJobs["Client"]):
         `cron`, `timezone` and `every` are as for `zcluster.job`. If they are unchanged, the schedule keeps its next
         time. Of the `options`, `queue` and `priority` apply.
 
-        Raises: InvalidInput, WrongType; TooLarge, for arguments above 64 KiB.
+        Raises:
+            InvalidInput: The input is invalid.
+            WrongType: A value has the wrong type.
+            TooLarge: Raised for arguments above 64 KiB.
         """
         steps = controls.schedule(
             name, function, (args, kwargs), (cron, every, timezone), self._options, self._directory
@@ -345,8 +366,10 @@ class Jobs(BaseJobs["Client"]):
 
         Args:
             schedule: the name of a stored schedule; or a function that declares a schedule, or its name.
+
         Returns:
             The job, which has the schedule's arguments, queue and priority.
+
         Raises:
             UnknownJob: there is no such schedule.
         """
@@ -371,8 +394,11 @@ class Jobs(BaseJobs["Client"]):
             modules: modules, their names or files, or single job functions. By default, the running script.
             queues: further queues to serve, for jobs that are enqueued with `options(queue=...)`.
             skip_delays: treat every delay, back-off and sleep as over. For tests.
-        Raises: InvalidInput, if a module cannot be imported or has no job function; Conflict, if the cluster has no
-            workers; NotSupported.
+
+        Raises:
+            InvalidInput: If a module cannot be imported or has no job function.
+            Conflict: If the cluster has no workers.
+            NotSupported: The request is not supported here.
         """
         from zcluster.jobs.runner import JobRunner
 

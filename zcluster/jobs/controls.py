@@ -28,6 +28,7 @@ ARGUMENTS_BYTES_MAX: Final = 64 << 10
 
 
 def _commit(writes: list[Write]) -> Steps[bool]:
+    """Commit writes, deleting old jobs if the store is full. Return False if a comparison has failed."""
     step = partial(room.transact, writes)
     try:
         return bool((yield step))
@@ -45,12 +46,14 @@ def _warn_of_outdated(keys: QueueKeys, directory: str, ignored: str) -> Steps[No
 
 
 def pause(queue: str, directory: str) -> Steps[bool]:
+    """Pause a queue. Return False if it is paused already."""
     keys = QueueKeys(options.checked_queue(queue))
     yield from _warn_of_outdated(keys, directory, "the pause")
     return (yield from _commit([Write(keys.paused, None, records.encode(PauseRecord(FORMAT, time.time_ns())))]))
 
 
 def resume(queue: str) -> Steps[bool]:
+    """End the pause of a queue. Return False if it is not paused."""
     key = QueueKeys(options.checked_queue(queue)).paused
     while (value := (yield from read(key))) is not None:
         if (yield from _commit([Write(key, value, None)])):
@@ -67,7 +70,8 @@ def schedule(
     directory: str,
 ) -> Steps[StoredScheduleInfo]:
     """Store or replace a schedule. `call` has its args and kwargs, and `timing` its cron, every and timezone."""
-    name, times = options.checked_name("the name of a schedule", name), checked_schedule(*timing)
+    name = options.checked_name("the name of a schedule", name)
+    times = checked_schedule(*timing)
     if times is None:
         raise InvalidInput('a schedule needs cron= or every=, such as cron="30 2 * * *" or every=300')
     if chosen._replace(queue="", priority=None) != NO_OPTIONS:
@@ -93,7 +97,10 @@ def schedule(
         if value is not None:
             old = records.STORED_SCHEDULE.read(key, value)
             is_same_timing = (old.cron, old.timezone, old.every) == times  # as when a program stores it at each start
-            new = replace(new, job=old.job, next=old.next if is_same_timing else new.next)
+            new = replace(new, job=old.job)
+            if is_same_timing:
+                new = replace(new, next=old.next)
+        # The schedule has moved from any other queue that has one of this name.
         moved = [Write(other, stored, None) for other, stored in existing.items()]
         if (yield from _commit([*moved, Write(key, value, records.encode(new))])):
             return stored_schedule_info(keys.queue, name, new)
@@ -104,7 +111,8 @@ def _stored_under(name: str) -> Steps[dict[str, bytes]]:
     found = {}
     for queue in (yield from queue_names()):
         key = QueueKeys(queue).stored_schedules + name
-        if (value := (yield from read(key))) is not None:
+        value = yield from read(key)
+        if value is not None:
             found[key] = value
     return found
 
@@ -155,6 +163,7 @@ def run_schedule(schedule: Function | str, chosen: Options, value_bytes_max: int
 
 
 def _with_latest_job(source: _Source, value: bytes, job_id: str) -> bytes:
+    """Return the encoded record of a schedule, with `job_id` as its latest job."""
     record: ScheduleRecord | StoredSchedule
     if source.key.startswith(QueueKeys(source.template.queue).stored_schedules):
         record = records.STORED_SCHEDULE.read(source.key, value)
@@ -196,11 +205,15 @@ def _queues_that_declare(function: str) -> Steps[list[str]]:
         if (yield from read(keys.schedules + function)) is not None:
             runners = yield from live_runners(keys, "")
             is_served = any(function in runner.functions for runner in runners.values())
-            queues.insert(0 if is_served else len(queues), queue)
+            if is_served:
+                queues.insert(0, queue)
+            else:
+                queues.append(queue)
     return queues
 
 
 def _declared(function: Function | str, name: str, queue: str, value_bytes_max: int) -> Steps[_Source]:
+    """Read the schedule that a function declares with `cron` or `every`."""
     chosen = Options(queue=queue, key=records.schedule_key(name))
     template = yield from template_for(function, chosen, value_bytes_max)
     key = QueueKeys(queue).schedules + name
@@ -210,19 +223,26 @@ def _declared(function: Function | str, name: str, queue: str, value_bytes_max: 
 def unschedule(name: str) -> Steps[bool]:
     """Delete the stored schedule of this name, or else the declared schedule of an undeployed function of this name."""
     name = options.checked_name("the name of a schedule", name)
-    while existing := (yield from _stored_under(name)) or (yield from _left_behind_by(name)):
+    while True:
+        existing = yield from _stored_under(name)
+        if not existing:
+            existing = yield from _left_behind_by(name)
+        if not existing:
+            return False
         if (yield from _commit([Write(key, value, None) for key, value in existing.items()])):
             return True
-    return False
 
 
 def schedules(queue: str | None) -> Steps[list[StoredScheduleInfo]]:
+    """Return the stored schedules of one queue, or of all queues, in order of name."""
     infos = []
     for queue_name in (yield from named_queues(queue)):
-        prefix, after = QueueKeys(queue_name).stored_schedules, None
+        prefix = QueueKeys(queue_name).stored_schedules
+        after = None
         while page := (yield from listing(prefix, after, PAGE)):
             for after, value in page.items():
-                if (record := records.STORED_SCHEDULE.try_read(value)) is not None:
+                record = records.STORED_SCHEDULE.try_read(value)
+                if record is not None:
                     infos.append(stored_schedule_info(queue_name, after[len(prefix) :], record))
                 else:
                     LOGGER.warning("the schedule in the key %r cannot be read, and is left out", after)

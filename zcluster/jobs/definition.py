@@ -138,7 +138,10 @@ def job(
         overlap: the number of its runs that may share one process, as coroutines or on threads.
         expires: a job that has not begun this long after it was due is cancelled.
         hide_arguments: keep the arguments of its jobs out of listings.
-    Raises: InvalidInput, WrongType.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
     """
     spec = JobSpec(
         "" if name is None else options.checked_name("name", name),
@@ -161,7 +164,9 @@ def job(
         checked_schedule(cron, every, timezone),
     )
     _check_retries(spec)
-    return partial(_decorate, spec) if function is None else _decorate(spec, function)
+    if function is None:
+        return partial(_decorate, spec)
+    return _decorate(spec, function)
 
 
 def _check_retries(spec: JobSpec) -> None:
@@ -175,7 +180,8 @@ def _check_retries(spec: JobSpec) -> None:
 
 def _decorate(spec: JobSpec, function: F) -> F:
     _check_function(function, spec)
-    named, earlier = spec._replace(name=spec.name or default_name(function)), spec_of(function)
+    named = spec._replace(name=spec.name or default_name(function))
+    earlier = spec_of(function)
     if earlier is not None and earlier != named and defined.get(earlier.name) is function:
         raise InvalidInput(
             f"{function.__name__} is already the job function {earlier.name!r}, and can have only one name and "
@@ -194,7 +200,11 @@ def mark_job(function: F, spec: JobSpec) -> F:
 
 
 def checked_schedule(cron: str | None, every: Duration | None, timezone: str | None) -> Schedule | None:
-    """Return the schedule that these arguments give, if any. Raises: InvalidInput."""
+    """Return the schedule that these arguments give, if any.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if cron is not None and every is not None:
         raise InvalidInput("give cron or every, not both")
     if cron is not None:
@@ -241,7 +251,12 @@ def module_name(name: str) -> str:
 def spec_of(function: object) -> JobSpec | None:
     """Return the options of a job function, or None for any other object."""
     stored = stored_spec(function)
-    return None if stored is None else JobSpec._make((*stored[1:], stored[0] and Schedule(*stored[0])))
+    if stored is None:
+        return None
+    schedule = None
+    if stored[0]:  # `mark_job` stores the schedule first, although it is the last field
+        schedule = Schedule(*stored[0])
+    return JobSpec._make((*stored[1:], schedule))
 
 
 def stored_spec(function: object) -> tuple[Any, ...] | None:
@@ -252,13 +267,16 @@ def stored_spec(function: object) -> tuple[Any, ...] | None:
     elif type(function) is not MethodType and callable(function):
         # A wrapper such as `lru_cache` copies the attribute. A static lookup does not wake lazy objects and proxies.
         stored = inspect.getattr_static(function, _SPEC_ATTRIBUTE, None)
-    return stored if isinstance(stored, tuple) else None
+    if isinstance(stored, tuple):
+        return stored
+    return None
 
 
 def load_module(name: str) -> ModuleType:
     """Import a module given by its name, or by the path of its file. The running script is not run a second time.
 
-    Raises: InvalidInput, with the import's exception as its cause.
+    Raises:
+        InvalidInput: The import has failed. Its exception is the cause.
     """
     name, directory = locate_module(name)
     if directory is not None and directory not in sys.path:
@@ -274,14 +292,17 @@ def load_module(name: str) -> ModuleType:
 def locate_module(name: str) -> tuple[str, str | None]:
     """Return the name of a module and, if it is given as a file, the directory that `sys.path` needs for it.
 
-    Raises: InvalidInput, if there is no such file.
+    Raises:
+        InvalidInput: If there is no such file.
     """
     if not name.endswith(".py"):
         return name, None
     if not os.path.isfile(name):
         raise InvalidInput(f"there is no file {name!r}")
     directory, file = os.path.split(os.path.abspath(name))
-    parts = [] if file == "__init__.py" else [file.removesuffix(".py")]
+    parts = []
+    if file != "__init__.py":
+        parts.append(file.removesuffix(".py"))
     while os.path.isfile(os.path.join(directory, "__init__.py")) and directory != os.sep:
         directory, package = os.path.split(directory)
         parts.insert(0, package)
@@ -291,7 +312,8 @@ def locate_module(name: str) -> tuple[str, str | None]:
 def find_jobs(module: ModuleType) -> dict[str, Function]:
     """Return by name the job functions that a module defines, imports, or returns from its hook.
 
-    Raises: Conflict, if two of them have the same name.
+    Raises:
+        Conflict: If two of them have the same name.
     """
     functions: dict[str, Function] = {}
     for function in (*_job_functions(attributes(module, defined.values())), *hooked_jobs(module).values()):
@@ -308,14 +330,23 @@ def hooked_jobs(module: ModuleType) -> dict[str, Function]:
 
 
 def add_job(functions: dict[str, Function], function: Function) -> None:
-    """Add a job function to a dictionary by name. Raises: WrongType, Conflict."""
+    """Add a job function to a dictionary by name.
+
+    Raises:
+        WrongType: `function` is not a job function.
+        Conflict: The dictionary has another function of that name.
+    """
     name = required_spec(function).name
     if functions.setdefault(name, function) is not function:
         raise Conflict(f"two job functions have the name {name!r}; give one of them another with name=")
 
 
 def required_spec(function: object) -> JobSpec:
-    """Raises: WrongType, if `function` is not a job function."""
+    """Return the options of a job function.
+
+    Raises:
+        WrongType: `function` is not a job function.
+    """
     spec = spec_of(function)
     if spec is not None:
         return spec
@@ -334,9 +365,9 @@ def _package(module: str) -> str:
 
 
 def attributes(module: ModuleType, decorated: Iterable[Function]) -> Iterator[object]:
-    """Yield the attributes of a module, and those of the modules among them in which declarations can be.
+    """Yield the attributes of a module and, recursively, of the imported modules that may hold declarations.
 
-    These are the modules of its own package, and of the packages that define any of `decorated`.
+    Those are the modules of its own package, and of the packages that define any of the functions in `decorated`.
     """
     packages = {_package(one.__module__ or "") for one in decorated} - {"zcluster", "__main__"}
     return _attributes(module, packages | {_package(module.__name__)}, set())

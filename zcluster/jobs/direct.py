@@ -29,7 +29,8 @@ _LOCAL: Final = "__zcluster_run__"
 def current_job() -> Run:
     """Return the `Run` of the job that is calling. In a direct call of a job function, its steps run inline.
 
-    Raises: Conflict, outside a job function.
+    Raises:
+        Conflict: The caller is not inside a job function.
     """
     run = current.get(None) or _direct_run()
     if run is None:

@@ -46,8 +46,10 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     """Return the Template for a function's name, with the queue and priority of its definition or a job runner."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
-    spec = JobSpec(name) if known is None else definition.required_spec(known)
-    if known is None and (not chosen.queue or chosen.priority is None):
+    spec = JobSpec(name)
+    if known is not None:
+        spec = definition.required_spec(known)
+    elif not chosen.queue or chosen.priority is None:
         for queue in (yield from named_queues(chosen.queue or None)):
             for runner in (yield from live_runners(QueueKeys(queue), "")).values():
                 if name in runner.functions:
@@ -72,7 +74,9 @@ def store(job: NewJob, kv: Any, timeout: float = CALL_S) -> Any:
 def recover(step: Callable[[Any, float], Any], job: NewJob, failure: Unknown | LimitReached) -> Steps[Any]:
     """Repeat a write that stores `job`, after it had an unknown outcome or found the store full. Return its result.
 
-    Raises: Unknown or LimitReached, if that does not help.
+    Raises:
+        Unknown: The outcome is still unknown after RESOLVE_S.
+        LimitReached: The store is still full after old jobs were deleted.
     """
     if isinstance(failure, LimitReached):
         try:
@@ -118,11 +122,15 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
             for write in writes:
                 add_write(chosen.transaction, write)
             return Enqueued(job.id)
-        if (yield from commit(partial(room.transact, writes) if chosen.unique else partial(store, job), job)):
+        step = partial(room.transact, writes) if chosen.unique else partial(store, job)
+        if (yield from commit(step, job)):
             return Enqueued(job.id)
         value = yield from read(job.write.key)
-        if value is not None or not chosen.unique:  # else another job was quicker to take the text
-            return Enqueued(job.id, taken_warning(job, None if value is None else records.JOB.try_read(value)))
+        if value is not None:
+            return Enqueued(job.id, taken_warning(job, records.JOB.try_read(value)))
+        if not chosen.unique:
+            return Enqueued(job.id)
+        # Another job was quicker to take the `unique` text. The next round finds it.
 
 
 def named_writes(job: NewJob, keys: QueueKeys, unique: str) -> Steps[tuple[str, list[Write]]]:
@@ -143,9 +151,12 @@ def _unique_holder(keys: QueueKeys, text: str) -> Steps[tuple[bytes | None, str]
     ref = stored.decode(errors="replace")
     job_id = records.id_of(ref)
     value = yield from read(keys.jobs + job_id)
-    record = None if value is None else records.JOB.read(keys.jobs + job_id, value)
-    is_held = record is not None and not record.ended and records.reference(job_id, record.created) == ref
-    return stored, job_id if is_held else ""
+    if value is None:
+        return stored, ""
+    record = records.JOB.read(keys.jobs + job_id, value)
+    if record.ended or records.reference(job_id, record.created) != ref:
+        return stored, ""
+    return stored, job_id
 
 
 def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
@@ -161,9 +172,10 @@ def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
 def enqueue_many(
     function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, settings: Settings, directory: str
 ) -> Steps[list[Handle]]:
-    """Check and encode jobs before they are stored, so that a bad one stops them all.
+    """Enqueue a job for each tuple of arguments, and return their handles.
 
-    Beyond HELD_BYTES_MAX, that takes a second pass over a sequence. Other input is then stored as it is read.
+    The jobs are checked and encoded before any is stored, so that a bad one stops them all. Beyond HELD_BYTES_MAX,
+    that takes a second pass over a sequence. Other input is then stored as it is read.
     """
     if chosen.id:
         raise InvalidInput("one id cannot name many jobs; enqueue them one by one, or in a transaction")
@@ -176,8 +188,9 @@ def enqueue_many(
         ids = _put_all(chosen.transaction, jobs, settings.transaction_ops_max)
     else:
         part = _take(jobs, HELD_BYTES_MAX)
-        total = len(arguments) if isinstance(arguments, Sequence) else None
+        total = None
         if isinstance(arguments, Sequence):
+            total = len(arguments)
             for args in islice(arguments, len(part), None):
                 _make(template, args)
         ids = yield from _store_all(part, jobs, total, operations_max)
@@ -192,12 +205,16 @@ def _make(template: Template, args: object) -> NewJob:
 
 def _size_bytes(job: NewJob) -> int:
     write = job.write
-    return len(write.value or b"") + (len(write.others[0][1] or b"") if write.others else 0)
+    size_bytes = len(write.value or b"")
+    if write.others:  # large arguments have a key of their own
+        size_bytes += len(write.others[0][1] or b"")
+    return size_bytes
 
 
 def _take(jobs: Iterator[NewJob], size_bytes_max: int) -> list[NewJob]:
     """Return the next jobs, up to the first one that exceeds this size in all."""
-    part, size_bytes = [], 0
+    part = []
+    size_bytes = 0
     for job in jobs:
         part.append(job)
         size_bytes += _size_bytes(job)
@@ -207,7 +224,11 @@ def _take(jobs: Iterator[NewJob], size_bytes_max: int) -> list[NewJob]:
 
 
 def _put_all(transaction: Any, jobs: Iterator[NewJob], operations_max: int) -> list[str]:
-    """Add jobs to a transaction, and return their ids. Raises: TooLarge, before more is read than could fit."""
+    """Add jobs to a transaction, and return their ids.
+
+    Raises:
+        TooLarge: The jobs do not fit. No more of them are read than could fit.
+    """
     part = _take(islice(jobs, operations_max + 1), PIPELINE_BYTES_MAX)
     if sum(1 + len(job.write.others) for job in part) > operations_max or (
         sum(map(_size_bytes, part)) > PIPELINE_BYTES_MAX
@@ -232,9 +253,12 @@ def _store_all(part: list[NewJob], rest: Iterator[NewJob], total: int | None, op
             yield from commit(partial(_store_batch, batch), batch[0])
             ids += [job.id for job in batch]
     except Exception as error:
-        of_total = "" if total is None else f" of {total:,}"
-        perhaps = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
-        progress = f"the first {len(ids):,}{of_total} jobs were enqueued{perhaps}"
+        progress = f"the first {len(ids):,}"
+        if total is not None:
+            progress += f" of {total:,}"
+        progress += " jobs were enqueued"
+        if isinstance(error, Unknown):
+            progress += f", and the next {len(batch):,} may have been"
         if isinstance(error, Error):
             error.args = (f"{progress}: {error}",)
         else:  # from the caller's iterator
@@ -250,7 +274,8 @@ def _batches(jobs: Iterable[NewJob], operations_max: int) -> Iterator[list[NewJo
         job_bytes = _size_bytes(job)
         if batch and (operations >= operations_max or size_bytes + job_bytes > BATCH_BYTES):
             yield batch
-            batch, operations, size_bytes = [], 0, 0
+            batch = []
+            operations = size_bytes = 0
         batch.append(job)
         operations += 1 + len(job.write.others)
         size_bytes += job_bytes

@@ -59,7 +59,11 @@ load_functions: Callable[[], Mapping[str, Function]] = dict
 
 
 def set_up_fork() -> None:
-    """Make a process that descends from a `launch.Fork` ready for the user's code. Raises: the error of that code."""
+    """Make a process that descends from a `launch.Fork` ready for the user's code.
+
+    Raises:
+        Exception: The user's code has raised it.
+    """
     load_functions()
     hooks.start_process(hooks.defined()[0])
 
@@ -111,7 +115,11 @@ def make_task(name: str, fields: tuple[Any, ...]) -> Callable[[str, bytes], byte
 
 
 def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
-    """Run a job as a task, and return its encoded Report. `fields` are those of a Target. Raises: AttemptFailed."""
+    """Run a job as a task, and return its encoded Report. `fields` are those of a Target.
+
+    Raises:
+        AttemptFailed: The job has raised an exception. This error carries the encoded Report.
+    """
     task = job_task(fields)
     report = task.run(job_id, claim)
     if task.memory_bytes_max:
@@ -148,7 +156,10 @@ class JobTask:
 
     Attributes:
         is_async: the function is an `async def`.
-    Raises: whatever keeps it from finding the function, and the exception of a hook of `on_start`.
+
+    Raises:
+        Exception: Whatever keeps it from finding the function.
+        Exception: The exception of a hook of `on_start`.
     """
 
     def __init__(self, target: Target) -> None:
@@ -176,7 +187,11 @@ class JobTask:
             interrupt.note_stack_at_signal()
 
     def run(self, job_id: str, claim: bytes) -> Report:
-        """Run a job in this thread. Raises: errors of the store that keep it from starting."""
+        """Run a job in this thread.
+
+        Raises:
+            Exception: Errors of the store that keep it from starting.
+        """
         mark = self._set_mark(job_id)
         try:
             journal = Journal(self._keys, job_id, claim, self._connect)

@@ -35,12 +35,15 @@ _hooks: Final[dict[str, Function]] = {}
 
 
 def on_failure(hook: H) -> H:
-    """Call this function with the `JobInfo` of each job that fails for good, at least once. It may be an `async def`.
+    """Register a function that gets the `JobInfo` of each job that fails for good, at least once. It may be async.
 
     That includes jobs that time out or lose their process. It applies to the job runners that this program starts
     afterwards.
 
-    Raises: WrongType, InvalidInput, Conflict.
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
+        Conflict: The request conflicts with the current state.
     """
     if not inspect.isfunction(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise WrongType(f"on_failure decorates a function that is not a generator, unlike {hook!r}")

@@ -54,7 +54,8 @@ def on_start(function: F) -> F:
     It takes no arguments, and may be an `async def`. If it is a generator, the code after its `yield` runs when the
     process ends in order. If it raises, the jobs wait and a deploy fails.
 
-    Raises: WrongType.
+    Raises:
+        WrongType: A value has the wrong type.
     """
     _register(_start_hooks, "on_start", function, ())
     return function
@@ -67,7 +68,8 @@ def around(function: F) -> F:
     cannot suppress it. A workflow that waits leaves the hook as a return does, so that a transaction commits the work
     of its stored steps. The hook that was defined first is the outermost.
 
-    Raises: WrongType.
+    Raises:
+        WrongType: A value has the wrong type.
     """
     if not _is_generator(function):
         raise WrongType(f"around takes a generator function, which yields where the job runs; not {function!r}")
@@ -106,7 +108,11 @@ liveness.after_fork(_started.clear)
 
 
 def start_process(hooks: Hooks) -> None:
-    """Call the hooks that have not succeeded in this process yet. Raises: the exception of a hook."""
+    """Call the hooks that have not succeeded in this process yet.
+
+    Raises:
+        Exception: The exception of a hook.
+    """
     with _starting:
         if not _started:
             atexit.register(_end_process)

@@ -75,9 +75,11 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A job runner. Others run all the functions of a standby. A draining one only finishes its jobs.
+    """A job runner, as listings show it.
 
-    An `outdated` one is of a release that ignores pauses and stored schedules.
+    Attributes:
+        state: "standby" if other job runners run all of its functions; "draining" if it only finishes its jobs.
+        outdated: it is of a release that ignores pauses and stored schedules.
     """
 
     id: str
@@ -131,10 +133,10 @@ class StoredScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What the jobs of one function have done in a queue, including those that are no longer kept.
+    """The figures of one function's jobs in a queue, including those that are no longer kept.
 
     Attributes:
-        ended: state -> the jobs that have ended so.
+        ended: state -> the jobs that have ended in that state.
         retried: the attempts after which a job had to wait for another.
         run_counts, run_seconds: the runs by duration, in the buckets of `histogram.TASKS_MS`; their total duration.
         wait_counts, wait_seconds: the same for the time from when a job was due until its first start.
@@ -191,13 +193,24 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def seconds(time: int) -> float | None:
+    """Convert a stored time from nanoseconds to seconds. A stored 0 means "not set", and becomes None."""
     return time / SECOND if time else None
 
 
 def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobInfo:
     """Describe a job as far as its record goes. `further` replaces fields."""
-    args, kwargs = shown_arguments(record.arguments) if record.arguments and not record.hidden else ([], {})
-    metadata = shown(record.metadata) if record.metadata else {}
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    if record.arguments and not record.hidden:
+        args, kwargs = shown_arguments(record.arguments)
+    metadata: Any = {}
+    if record.metadata:
+        metadata = shown(record.metadata)
+    if not isinstance(metadata, dict):
+        metadata = {"": metadata}
+    runner = None
+    if record.runner and not record.parked:
+        runner = record.runner
     info = JobInfo(
         id=job_id,
         queue=queue,
@@ -218,12 +231,14 @@ def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobI
         error=record.error,
         error_type=record.error_type,
         parent=None if record.parent is None else record.parent.id,
-        runner=None if record.parked else record.runner or None,
+        runner=runner,
         unique=record.unique or None,
         arguments_hidden=record.hidden,
-        metadata=metadata if isinstance(metadata, dict) else {"": metadata},
+        metadata=metadata,
     )
-    return msgspec.structs.replace(info, **further) if further else info
+    if further:
+        return msgspec.structs.replace(info, **further)
+    return info
 
 
 def attempt_info(record: AttemptRecord) -> AttemptInfo:
@@ -237,7 +252,10 @@ def attempt_info(record: AttemptRecord) -> AttemptInfo:
 
 
 def stored_schedule_info(queue: str, name: str, record: StoredSchedule) -> StoredScheduleInfo:
-    args, kwargs = ([], {}) if record.hidden else shown_arguments(record.arguments)
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    if not record.hidden:
+        args, kwargs = shown_arguments(record.arguments)
     return StoredScheduleInfo(
         name=name,
         function=record.function,
@@ -259,7 +277,11 @@ def failure(info: JobInfo) -> JobFailed:
     """Return the error that stands for the result of a failed or cancelled job."""
     subject = f"job {info.id!r} ({info.function})"
     if info.state == "cancelled":
-        reason = f": {info.error}" if info.error and not info.error_type else ""
-        return JobCancelled(f"{subject} was cancelled{reason}", info)
-    traceback = f"\n\n{info.traceback.rstrip()}" if info.traceback else ""
-    return JobFailed(f"{subject} failed in attempt {info.attempt}: {info.error}{traceback}", info)
+        message = f"{subject} was cancelled"
+        if info.error and not info.error_type:  # an error without a type is the reason for the cancellation
+            message += f": {info.error}"
+        return JobCancelled(message, info)
+    message = f"{subject} failed in attempt {info.attempt}: {info.error}"
+    if info.traceback:
+        message += f"\n\n{info.traceback.rstrip()}"
+    return JobFailed(message, info)

@@ -124,7 +124,11 @@ class Journal:
             self.end(Replaced())
 
     def confirm_claim(self) -> None:
-        """Renew a claim that may have been parked. Raises: Replaced, if it has ended or the queue is paused."""
+        """Renew a claim that may have been parked.
+
+        Raises:
+            Replaced: If it has ended or the queue is paused.
+        """
         key, sent = self.keys.jobs + self.id, None
 
         def attempt(write: Write) -> bool:
@@ -151,7 +155,11 @@ class Journal:
         return self.connect().kv.backend.current_settings().value_bytes_max
 
     def check_size(self, value: bytes, subject: str) -> bytes:
-        """Return the value if it fits into a step. Raises: TooLarge."""
+        """Return the value if it fits into a step.
+
+        Raises:
+            TooLarge: A size limit is exceeded.
+        """
         check_size(value, subject, self.value_bytes_max, records.STEP_HEADER_BYTES)
         return value
 

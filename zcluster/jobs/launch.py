@@ -44,7 +44,9 @@ class Fork:
         workers: queue -> the number of processes that are reserved for it.
         max_jobs: a process is replaced after this many runs; 0 means never.
         grace_s: the time that a worker which is being stopped gives a running job.
-    Raises: LimitReached.
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
     """
 
     def __init__(
@@ -74,12 +76,22 @@ class Fork:
         self.program.preparation = partial(_use_loader, load)
 
     def check_alive(self) -> None:
-        """Raises: Error, if the copy has been killed."""
+        """Check that the copy of this program is still running.
+
+        Raises:
+            Error: The copy has been killed.
+        """
         if not self._server.is_alive():
             raise Error("the process from which the jobs' processes are forked has died; start the job runner again")
 
     def check_start(self, spec: ClusterSpec) -> None:
-        """Set up a process as for a job, end it, and connect to the router. Raises: NotReady, Conflict, Timeout."""
+        """Check that jobs can start: set up a process as for a job, end it, and connect to the router.
+
+        Raises:
+            NotReady: The set-up of the process has failed.
+            Conflict: The router refuses this program.
+            Timeout: The router does not answer.
+        """
         processes = OwnProcesses(spec, self.program, Plan(host.check_start, {}, lambda: 1))
         try:
             processes.submit([None])[0].result()
@@ -162,7 +174,14 @@ class Launchers:
     def for_queue(
         self, queue: str, specs: Mapping[str, JobSpec], count_workers: Callable[[], int]
     ) -> dict[str, Launcher]:
-        """Return a launcher for each function. Raises: NotSupported."""
+        """Return a launcher for each function.
+
+        A function's runs are tasks on the cluster's workers. They go to the job runner's own processes instead if they
+        overlap, if the queue has reserved processes, or if each run needs a new process.
+
+        Raises:
+            NotSupported: The backend lacks an option of a function, such as its timeout.
+        """
         fork = self._fork
         targets = {
             name: tuple(self._target._replace(function=name if fork else self._functions[name], queue=queue))
@@ -170,30 +189,44 @@ class Launchers:
         }
         runs_max = 0 if fork is None else fork.max_jobs
 
-        def own(names: Iterable[str], overlap: int, runs_max: int) -> OwnProcesses | None:
+        def own_processes(names: Iterable[str], overlap: int, runs_max: int) -> OwnProcesses | None:
+            """Add a group of processes for these functions. Return None on Dask and Ray, which have none."""
             if self._cluster is None:
                 return None
             serve = partial(host.serve, {name: targets[name] for name in names}, overlap)
             plan = Plan(serve, {name: specs[name].timeout for name in names}, count_workers, overlap, runs_max)
-            self._groups.append(OwnProcesses(self._cluster, fork.program if fork else Program.current(), plan))
-            return self._groups[-1]
+            program = fork.program if fork else Program.current()
+            processes = OwnProcesses(self._cluster, program, plan)
+            self._groups.append(processes)
+            return processes
 
-        launchers, reserved = {}, own(specs, 1, runs_max) if self.reserved(queue) else None
+        launchers = {}
+        reserved = None
+        if self.reserved(queue):
+            reserved = own_processes(specs, 1, runs_max)
         for name, spec in specs.items():
-            group, alone = own([name], spec.overlap, runs_max) if spec.overlap > 1 else reserved, own([name], 1, 1)
+            group = reserved
+            if spec.overlap > 1:
+                group = own_processes([name], spec.overlap, runs_max)
+            alone = own_processes([name], overlap=1, runs_max=1)
             if self._memory_bytes_max and not spec.rerun and spec.overlap == 1:  # it gets no second try after a leak
                 group = alone
             submit = self._as_tasks(spec, targets[name]) if group is None else partial(_submit, group, name)
-            submit_alone = submit if alone is None else partial(_submit, alone, name)
+            submit_alone = submit
+            if alone is not None:
+                submit_alone = partial(_submit, alone, name)
             launchers[name] = Launcher(spec, submit, submit_alone, fork.check_alive if fork else lambda: None)
         return launchers
 
     def _as_tasks(self, spec: JobSpec, fields: tuple[Any, ...]) -> Callable[[Claims], Iterable[TaskFuture[bytes]]]:
+        """Return a `submit` that starts runs as tasks. `fields` are those of the function's `Target`."""
         try:
             pool = self._pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
         except NotSupported as error:
             raise NotSupported(f"{spec.name} cannot run here: {error}") from None
-        task = partial(execute.execute, fields) if self._fork else execute.make_task(spec.name, fields)
+        if self._fork:
+            return partial(pool.submit_calls, partial(execute.execute, fields), flags=REPORT_DEATH)
+        task = execute.make_task(spec.name, fields)
         return partial(pool.submit_calls, task, flags=REPORT_DEATH)
 
     def close(self) -> None:

@@ -38,8 +38,11 @@ class JobFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         run = current.get(None)
-        values = (NO_JOB,) * 4 if run is None else (run.id, run.function, run.queue, run.attempt)
-        for name, value in _fields(*values).items():
+        if run is None:
+            fields = _fields(NO_JOB, NO_JOB, NO_JOB, NO_JOB)
+        else:
+            fields = _fields(run.id, run.function, run.queue, run.attempt)
+        for name, value in fields.items():
             vars(record).setdefault(name, value)
         return True
 
@@ -54,18 +57,24 @@ def use_default_handler() -> None:
     if not logging.root.handlers:
         handler = logging.StreamHandler()
         handler.addFilter(_label_if_unhandled)
-        level = logging.INFO if logging.root.level == logging.WARNING else None  # any other is the program's choice
+        level = None
+        if logging.root.level == logging.WARNING:  # the default; any other level is the program's choice
+            level = logging.INFO
         logging.basicConfig(level=level, format=FORMAT, datefmt="%Y-%m-%dT%H:%M:%S", handlers=[handler])
 
 
 def _label_if_unhandled(record: logging.LogRecord) -> bool:
+    """Filter for the default handler: drop a record that another handler prints, and label the rest with their job."""
     logger = logging.getLogger(record.name)
     while logger.parent is not None:
         if any(not isinstance(one, logging.NullHandler) and one.level <= record.levelno for one in logger.handlers):
             return False
         logger = logger.parent
     run = current.get(None)
-    record.job_label = "" if run is None or record.name == LOGGER.name else f" [job {run.id}]"
+    if run is None or record.name == LOGGER.name:
+        record.job_label = ""
+    else:
+        record.job_label = f" [job {run.id}]"
     return True
 
 
@@ -94,7 +103,8 @@ def report_writes(keys: QueueKeys, writes: Iterable[Write], runs: Mapping[str, H
         record = write.record
         if record is None or record.state not in ("waiting", "failed"):
             continue
-        job_id, is_last = write.key.removeprefix(keys.jobs), record.state == "failed"
+        job_id = write.key.removeprefix(keys.jobs)
+        is_last = record.state == "failed"
         run = runs.get(job_id)
         outcome = None if run is None else run.outcome
         if isinstance(outcome, Raised) and outcome.logged:
@@ -110,7 +120,9 @@ def report_writes(keys: QueueKeys, writes: Iterable[Write], runs: Mapping[str, H
 def stored_exception(text: str, error_type: str, traceback: str) -> Exception:
     """Make an exception from the stored form of a failure. It has the failure's class if that is one of zcluster's."""
     module, _, name = error_type.rpartition(".")
-    kind = getattr(errors, name, None) if module == errors.__name__ else None
+    kind = None
+    if module == errors.__name__:
+        kind = getattr(errors, name, None)
     error: Exception = RuntimeError(text)
     if isinstance(kind, type) and issubclass(kind, errors.Error):
         error = kind.__new__(kind)  # its constructor may need more than the text
@@ -121,8 +133,13 @@ def stored_exception(text: str, error_type: str, traceback: str) -> Exception:
 
 
 def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, error: BaseException | None) -> bool:
-    """Return False if one of the program's handlers or filters has raised an exception, which must harm no job."""
-    level, ending = (logging.ERROR, "has failed") if is_last else (logging.WARNING, "will run again")
+    """Log a failed attempt. Return False if a handler or filter has raised an exception, which must harm no job."""
+    if is_last:
+        level = logging.ERROR
+        ending = "has failed"
+    else:
+        level = logging.WARNING
+        ending = "will run again"
     fields = _fields(job_id, record.function, queue, record.attempt)
     LOGGER.disabled = False  # by default, `dictConfig` disables every logger that it does not name
     try:
@@ -146,12 +163,18 @@ def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, e
 # -- Sentry, if the program has imported it ---------------------------------------------------------------------------
 def error_scope(journal: Journal) -> AbstractContextManager[None]:
     """Give a run a scope of its own, so that no report has the tags or breadcrumbs of an earlier job."""
-    return _NO_SCOPE if (sentry := _sentry()) is None else _sentry_scope(sentry, journal)
+    sentry = _sentry()
+    if sentry is None:
+        return _NO_SCOPE
+    return _sentry_scope(sentry, journal)
 
 
 def _sentry() -> Any:
+    """Return the module `sentry_sdk` if the program has imported version 2 or later, and else None."""
     sentry = sys.modules.get("sentry_sdk")
-    return sentry if sentry is not None and hasattr(sentry, "isolation_scope") else None  # version 2 or later
+    if sentry is None or not hasattr(sentry, "isolation_scope"):
+        return None
+    return sentry
 
 
 @contextmanager
@@ -165,7 +188,8 @@ def _sentry_scope(sentry: Any, journal: Journal) -> Iterator[None]:
 
 def _tell_sentry(error: BaseException, fields: Mapping[str, object]) -> None:
     """Report a final failure, unless Sentry reads the log. From version 3 on, it does that only on request."""
-    if (sentry := _sentry()) is not None and sentry.get_client().get_integration("logging") is None:
+    sentry = _sentry()
+    if sentry is not None and sentry.get_client().get_integration("logging") is None:
         with sentry.new_scope() as scope:
             scope.set_tags(fields)
             sentry.capture_exception(error)

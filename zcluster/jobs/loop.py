@@ -96,7 +96,11 @@ class InboxWatch(Reader):
             self._ask()
 
     def changes(self, answer: object) -> Iterator[Change]:
-        """Return the changes of an answer. Raises: its error, which closes the watch."""
+        """Return the changes of an answer.
+
+        Raises:
+            Exception: The error that the answer reports. It closes the watch.
+        """
         self._is_asking = False
         return self._changes if self._open(answer) else iter(())
 
@@ -107,6 +111,7 @@ class QueueLoop:
     Args:
         presence: the job runner's, if the cluster's directory can prove deaths.
         count_workers: returns the current number of workers.
+
     Attributes:
         registered: set once the loop has been in sync.
         commits: the number of transactions that have changed jobs.
@@ -179,7 +184,12 @@ class QueueLoop:
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> None:
-        """Serve the queue until it has drained or is abandoned. Raises: Closed, and errors that no retry can mend."""
+        """Serve the queue until it has drained or is abandoned.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            Exception: Errors that no retry can mend.
+        """
         scheduler, sleep_s = self._scheduler, 0.0
         try:
             while not self._abandoned and not self._has_drained():

@@ -45,11 +45,13 @@ Runners = Mapping[str, RunnerRecord]
 
 
 def read(key: str) -> Steps[bytes | None]:
+    """Return the value of a key in the store, or None."""
     value: bytes | None = yield lambda kv, timeout: kv.get(key, timeout=timeout)
     return value
 
 
 def listing(prefix: str, after: str | None = None, limit: int | None = None) -> Steps[dict[str, bytes]]:
+    """Return up to `limit` keys with this prefix and their values, in order, from behind the key `after`."""
     pairs: dict[str, bytes] = yield lambda kv, timeout: kv.list(prefix, after=after, limit=limit, timeout=timeout)
     return pairs
 
@@ -60,7 +62,9 @@ def queue_names() -> Steps[list[str]]:
     after = None
     while first := (yield from listing(ROOT, after, 1)):
         name, slash, _ = next(iter(first))[len(ROOT) :].partition("/")
-        after = f"{ROOT}{name}/\U0010ffff" if slash else ROOT + name
+        after = ROOT + name
+        if slash:
+            after += "/\U0010ffff"  # behind all keys of this queue
         if slash and name not in names:
             names.append(name)
     return sorted(names)
@@ -69,46 +73,62 @@ def queue_names() -> Steps[list[str]]:
 def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecord]]:
     """Return the job runners of a queue by id, oldest first, without those that are proven dead."""
     stored = yield from listing(keys.runners)
-    presence = Presence.open(directory) if directory and stored else None
+    presence = None
+    if directory and stored:
+        presence = Presence.open(directory)
     runners = []
     for key, value in stored.items():
-        runner_id, record = key[len(keys.runners) :], records.RUNNER.try_read(value)
+        runner_id = key[len(keys.runners) :]
+        record = records.RUNNER.try_read(value)
         if record is not None and (presence is None or not record.present or presence.is_set(runner_mark(runner_id))):
             runners.append((record.started, runner_id, record))
     return {runner_id: record for _, runner_id, record in sorted(runners)}
 
 
 def _deployed(runners: Runners) -> set[str]:
-    return {function for record in runners.values() if not record.draining for function in record.functions}
+    """Return the names of the functions that these job runners have, without counting those that are draining."""
+    functions: set[str] = set()
+    for record in runners.values():
+        if not record.draining:
+            functions.update(record.functions)
+    return functions
 
 
 def waiting_for(queue: str, record: JobRecord, runners: Runners, is_paused: bool = False) -> str:
     """Return a sentence that says why a job waits."""
     if record.state != "waiting":
         return ""
-    deployed, wait = _deployed(runners), record.wait
+    deployed = _deployed(runners)
+    wait = record.wait
     if not deployed:
         return f"queue {queue!r} has no job runner; start one: {DEPLOY}"
     if record.function not in deployed:
         return f"no job runner of queue {queue!r} has the function {record.function}; deploy its module: {DEPLOY}"
     is_delayed = record.due > time.time_ns()
-    until = f" until {datetime.fromtimestamp(record.due // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC" if is_delayed else ""
+    until = ""
+    if is_delayed:
+        until = f" until {datetime.fromtimestamp(record.due // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC"
     if wait is not None and wait.pending and (is_delayed or not record.due):
         if not wait.signal:
             return f"it sleeps in step {wait.step!r}{until}"
-        awaited = "its child" if wait.signal == records.child_signal(wait.step) else "the signal"
-        return f"it waits for {awaited} {wait.step!r}{until}"
+        if wait.signal == records.child_signal(wait.step):
+            return f"it waits for its child {wait.step!r}{until}"
+        return f"it waits for the signal {wait.step!r}{until}"
+    if is_delayed and record.failures:
+        return f"it waits for a retry{until}"
     if is_delayed:
-        return f"it waits for a retry{until}" if record.failures else f"it is delayed{until}"
+        return f"it is delayed{until}"
     if is_paused:
         return f"queue {queue!r} is paused; resume it: zcluster jobs resume {queue}"
     if record.error and not record.error_type:
         return record.error
-    earlier = f"earlier jobs with the key {record.key!r}, " if record.key else ""
-    return f"it waits for {earlier}a free worker or its function's limits"
+    if record.key:
+        return f"it waits for earlier jobs with the key {record.key!r}, a free worker or its function's limits"
+    return "it waits for a free worker or its function's limits"
 
 
 def queues(directory: str) -> Steps[list[QueueInfo]]:
+    """Describe each queue that has a job runner, a job or a schedule, or is paused."""
     infos = []
     for name in (yield from queue_names()):
         info = yield from _queue_info(QueueKeys(name), directory)
@@ -117,25 +137,45 @@ def queues(directory: str) -> Steps[list[QueueInfo]]:
     return infos
 
 
-def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
-    runners = yield from live_runners(keys, directory)
+def _stored_summary(keys: QueueKeys) -> Steps[SummaryRecord]:
+    """Return the summary that a job runner has last written, or else an empty one."""
     value = yield from read(keys.summary)
-    stored = (None if value is None else records.SUMMARY.try_read(value)) or SummaryRecord(FORMAT, {}, 0, 0, [], {})
-    deployed, summary, uncounted = _deployed(runners), None, 0
-    if not deployed or sum(sum(counts.values()) for counts in stored.functions.values()) <= EXACT_MAX:
-        summary = yield from _count_records(keys)
-    is_exact, summary = summary is not None, summary or stored
+    if value is not None:
+        summary = records.SUMMARY.try_read(value)
+        if summary is not None:
+            return summary
+    return SummaryRecord(FORMAT, {}, 0, 0, [], {})
+
+
+def _count_jobs(summary: SummaryRecord) -> int:
+    return sum(sum(counts.values()) for counts in summary.functions.values())
+
+
+def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
+    """Describe one queue. The counts come from its records if it is small, and else from the stored summary."""
+    runners = yield from live_runners(keys, directory)
+    stored = yield from _stored_summary(keys)
+    deployed = _deployed(runners)
+    counted = None
+    if not deployed or _count_jobs(stored) <= EXACT_MAX:
+        counted = yield from _count_records(keys)
+    is_exact = counted is not None
+    summary = counted or stored
+    counts = {state: sum(counts.get(state, 0) for counts in summary.functions.values()) for state in STATES}
     if not is_exact and not deployed:  # jobs that came after the last summary are waiting
         total: int = yield lambda kv, timeout: kv.count(keys.jobs, timeout=timeout)
-        uncounted = max(0, total - sum(sum(counts.values()) for counts in summary.functions.values()))
-    counts = {state: sum(counts.get(state, 0) for counts in summary.functions.values()) for state in STATES}
-    counts["waiting"] += uncounted
+        counts["waiting"] += max(0, total - _count_jobs(summary))
     waiting = {function: counts.get("waiting", 0) for function, counts in summary.functions.items()}
     undeployed = {function: count for function, count in waiting.items() if count and function not in deployed}
     unstartable = {name: why for name, why in stored.unstartable.items() if waiting.get(name) and name in deployed}
     is_paused = (yield from read(keys.paused)) is not None
-    problems = _problems(keys.queue, counts["waiting"] + (0 if runners else counts["running"]), undeployed, deployed)
+    unserved = counts["waiting"]
+    if not runners:
+        unserved += counts["running"]
+    problems = _problems(keys.queue, unserved, undeployed, deployed)
     problems += [f"the jobs of {function} wait, because {why}" for function, why in unstartable.items()]
+    if is_paused:
+        problems.append(f"queue {keys.queue!r} is paused")
     schedules = yield from _schedules(keys, deployed)
     undeployed_schedules = [schedule for schedule in schedules if schedule.function not in deployed]
     undeployed_schedules += yield from _undeployed_declared_schedules(keys, runners)
@@ -149,7 +189,7 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         schedules=schedules,
         undeployed_schedules=undeployed_schedules,
         undeployed=undeployed,
-        problems=problems + [f"queue {keys.queue!r} is paused"] * is_paused,
+        problems=problems,
         recent_failures=summary.recent_failures,
         totals={state: stored.totals.get(state, 0) for state in STATES if state in ENDED},
         exact=is_exact,
@@ -161,8 +201,15 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
 
 
 def _figures(queue: str, stored: SummaryRecord, current: SummaryRecord, runners: Runners) -> dict[str, FunctionInfo]:
-    """Deployed functions have figures before their first job, so that a metric's first increase is seen."""
-    at_home = {name for runner in runners.values() for name, (home, _) in runner.functions.items() if home == queue}
+    """Return the figures of each function of a queue.
+
+    Deployed functions have figures before their first job, so that a metric's first increase is seen.
+    """
+    at_home = set()  # the functions whose own queue this is
+    for runner in runners.values():
+        for name, (home, _) in runner.functions.items():
+            if home == queue:
+                at_home.add(name)
     infos = {}
     for function in sorted({*at_home, *stored.figures, *current.functions}):
         figures = stored.figures.get(function, _NO_FIGURES)
@@ -179,8 +226,11 @@ def _figures(queue: str, stored: SummaryRecord, current: SummaryRecord, runners:
 
 
 def _gives_way(keys: QueueKeys) -> Steps[bool]:
+    """Return whether ended jobs of this queue were recently deleted early, because the store was nearly full."""
     value = yield from read(keys.gave_way)
-    record = None if value is None else records.GAVE_WAY.try_read(value)
+    if value is None:
+        return False
+    record = records.GAVE_WAY.try_read(value)
     return record is not None and time.time_ns() - record.at < GAVE_WAY_RECENTLY
 
 
@@ -191,7 +241,8 @@ def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:
         return None
     backlog = Backlog()
     for key, value in jobs.items():
-        if (record := records.JOB.try_read(value)) is not None:
+        record = records.JOB.try_read(value)
+        if record is not None:
             backlog.put(key[len(keys.jobs) :], value, record)
     if any(entry.record.wait is not None for entry in backlog.jobs.values()):
         for key in (yield from listing(keys.signals, limit=EXACT_MAX)):
@@ -211,15 +262,22 @@ def _due_since(record: JobRecord) -> int:
     """Return when a job that is not delayed became due. The time of a signal is not stored, so it counts as now."""
     now = time.time_ns()
     is_signalled = record.wait is not None and record.wait.pending and not 0 < record.due <= now
-    return now if is_signalled else max(record.queued, record.due, record.started + record.duration)
+    if is_signalled:
+        return now
+    return max(record.queued, record.due, record.started + record.duration)
 
 
 def _runner_infos(runners: Runners) -> list[RunnerInfo]:
-    infos, active = [], set(records.owners(runners).values())
+    infos = []
+    active = set(records.owners(runners).values())
     for runner_id, record in runners.items():
-        state: Literal["active", "standby", "draining"] = "draining"
-        if not record.draining:
-            state = "active" if runner_id in active else "standby"
+        state: Literal["active", "standby", "draining"]
+        if record.draining:
+            state = "draining"
+        elif runner_id in active:
+            state = "active"
+        else:
+            state = "standby"
         infos.append(
             RunnerInfo(
                 id=runner_id,
@@ -238,20 +296,26 @@ def _runner_infos(runners: Runners) -> list[RunnerInfo]:
 def _schedules(keys: QueueKeys, deployed: set[str]) -> Steps[list[ScheduleInfo]]:
     """Return the schedules of the deployed functions, and all that were made at run time."""
     found: list[tuple[ScheduleInfo, str]] = []  # each with the id of its latest job
-    for key, value in (yield from listing(keys.schedules)).items() if deployed else ():
-        function, record = key[len(keys.schedules) :], records.SCHEDULE.try_read(value)
-        if record is not None and function in deployed:
-            found.append((_schedule_info(function, record.text, record.timezone, record.next), record.job))
+    if deployed:
+        for key, value in (yield from listing(keys.schedules)).items():
+            function = key[len(keys.schedules) :]
+            record = records.SCHEDULE.try_read(value)
+            if record is not None and function in deployed:
+                found.append((_schedule_info(function, record.text, record.timezone, record.next), record.job))
     for key, value in (yield from listing(keys.stored_schedules)).items():
-        if (stored := records.STORED_SCHEDULE.try_read(value)) is not None:
+        stored = records.STORED_SCHEDULE.try_read(value)
+        if stored is not None:
             text = Schedule(stored.cron, stored.timezone, stored.every).text
             info = _schedule_info(stored.function, text, stored.timezone, stored.next)
             found.append((replace(info, name=key[len(keys.stored_schedules) :]), stored.job))
-    infos, overdue_before = [], (time.time_ns() - OVERDUE) / SECOND
+    infos = []
+    overdue_before = (time.time_ns() - OVERDUE) / SECOND
     for info, job_id in found:
         is_overdue = info.function in deployed and info.next_at is not None and info.next_at < overdue_before
-        is_held = is_overdue and job_id and (yield from _is_unfinished(keys, job_id))
-        infos.append(replace(info, held_by=job_id) if is_held else info)
+        if is_overdue and job_id and (yield from _is_unfinished(keys, job_id)):
+            infos.append(replace(info, held_by=job_id))
+        else:
+            infos.append(info)
     return infos
 
 
@@ -280,14 +344,20 @@ def _schedule_info(function: str, text: str, timezone: str, next_time: int) -> S
 
 def _is_unfinished(keys: QueueKeys, job_id: str) -> Steps[bool]:
     value = yield from read(keys.jobs + job_id)
-    record = None if value is None else records.JOB.try_read(value)
+    if value is None:
+        return False
+    record = records.JOB.try_read(value)
     return record is not None and (not record.ended or bool(record.runner))
 
 
 def _problems(queue: str, unserved: int, undeployed: Mapping[str, int], deployed: set[str]) -> list[str]:
+    """Return sentences about the jobs that no job runner can run. `unserved` counts them if none is deployed."""
+
     def wait(count: int) -> str:
         return f"{plural(count, 'job')} {'waits' if count == 1 else 'wait'} in queue {queue!r}"
 
+    if not deployed and not unserved:
+        return []
     if not deployed:
-        return [f"{wait(unserved)}, which has no job runner"] if unserved else []
+        return [f"{wait(unserved)}, which has no job runner"]
     return [f"{wait(count)} for {function}, which is not deployed" for function, count in undeployed.items()]

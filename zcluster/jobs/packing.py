@@ -40,7 +40,11 @@ class _Zoned:
 
 # -- encoding ---------------------------------------------------------------------------------------------------------
 def pack(value: object) -> bytes:
-    """Raises: TypeError and others, for a value that has no stored form."""
+    """Encode a value as MessagePack, keeping the time zones of its datetimes.
+
+    Raises:
+        TypeError: The value has no stored form. Some such values raise other errors.
+    """
     data = pack_atoms(value)
     if b"\xff" in data and _has_zone(value):  # 0xff is the type of MessagePack's timestamps
         builtins = msgspec.to_builtins(value, builtin_types=(*_BINARY, datetime), enc_hook=_to_plain)
@@ -105,7 +109,11 @@ def _children(value: Any) -> dict[Any, Any]:
 
 # -- decoding ---------------------------------------------------------------------------------------------------------
 def unpacker(annotation: Any) -> Callable[[Any], Any]:
-    """Return the function that decodes the values of an annotation. Raises: TypeError, if msgspec cannot use it."""
+    """Return the function that decodes the values of an annotation.
+
+    Raises:
+        TypeError: If msgspec cannot use it.
+    """
     decode = msgspec.msgpack.Decoder(annotation, dec_hook=partial(_from_plain, {})).decode
 
     def unpack(stored: bytes | msgspec.Raw) -> Any:

@@ -65,7 +65,7 @@ class NotReady(Error):
 
 
 class Plan(NamedTuple):
-    """What a group of processes runs.
+    """The work and the size of a group of processes.
 
     Attributes:
         serve: the task of a process, which calls `host.serve` with the address that it is given.
@@ -119,7 +119,12 @@ class OwnRun:
 
 
 class _Process:
-    """One process with its runs. Raises: OSError, Unpicklable."""
+    """One process with its runs.
+
+    Raises:
+        OSError: A system call failed.
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
 
     def __init__(self, spec: ClusterSpec, program: Program, serve: Callable[[str], None]) -> None:
         self.runs: dict[str, OwnRun] = {}

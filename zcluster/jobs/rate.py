@@ -33,7 +33,7 @@ def start_interval(rate: tuple[int, int]) -> int:
 def wait_for_start(kv: KV, function: str, rate: tuple[int, int]) -> int:
     """Return 0 when the function may be called, or else the time at which to try again.
 
-    Raises: the store's errors. A start time whose reservation is in doubt goes unused.
+    The store's errors are passed on. A start time whose reservation is in doubt goes unused.
     """
     key, interval, lead = RATES + function, start_interval(rate), LEAD_MIN
     while True:

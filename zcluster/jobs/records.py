@@ -252,14 +252,14 @@ class PauseRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GaveWayRecord(msgspec.Struct, frozen=True, array_like=True):
-    """When ended jobs were last deleted before their `keep` was over, because the store was nearly full."""
+    """The last time that ended jobs were deleted before their `keep` was over, because the store was nearly full."""
 
     format: int
     at: int
 
 
 class FunctionFigures(msgspec.Struct, array_like=True, gc=False):
-    """What the jobs of one function have done. The counts are those of a `histogram.Histogram` of TASKS_MS.
+    """The figures of one function's jobs. The counts are those of a `histogram.Histogram` of TASKS_MS.
 
     Attributes:
         ended: state -> the jobs that have ended so.
@@ -316,7 +316,12 @@ class Reader(Generic[R]):
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def read(self, key: str, value: bytes) -> R:
-        """Raises: FormatTooNew; StorageError, if the value is not a record."""
+        """Decode the value of a key as a record.
+
+        Raises:
+            FormatTooNew: A later release has written the record.
+            StorageError: The value is not a record.
+        """
         record = self.try_read(value)
         if record is not None:
             return record

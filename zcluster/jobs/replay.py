@@ -87,7 +87,11 @@ class _Copier:
         self.lost: list[str] = []
 
     def copy(self, value: Any, path: str, depth: int) -> Any:
-        """Raises: ValueError, if the value has no stand-in."""
+        """Return a value itself if it survives pickling and holds no exception, and else a stand-in for it.
+
+        Raises:
+            ValueError: The value has no stand-in.
+        """
         is_error, pickled = isinstance(value, BaseException), self._round_trip(value)
         if pickled and not is_error and not _holds_error(value):
             return value

@@ -55,7 +55,12 @@ class Options(NamedTuple):
     expires: int = 0
 
     def updated(self, changes: Mapping[str, object]) -> Options:
-        """Return these options with changes applied. None changes nothing. Raises: InvalidInput, WrongType."""
+        """Return these options with changes applied. None changes nothing.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            WrongType: A value has the wrong type.
+        """
         for name in changes.keys() - _CHECKS.keys():
             advice = "; give it to @zcluster.job" if name in JobSpec._fields else ""
             raise WrongType(f"there is no job option {name!r}{advice}. The options are {', '.join(_CHECKS)}")
@@ -135,10 +140,14 @@ class Template:
     Args:
         function: a job function, or the spec that stands for one which is only known by name.
         value_bytes_max: the store's limit.
+
     Attributes:
         result_signature: converts the result; None if it is unknown, as when `enqueue` may return another job.
         record: what its jobs have in common.
-    Raises: WrongType, InvalidInput.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
     """
 
     def __init__(self, function: Function | JobSpec, chosen: Options, value_bytes_max: int) -> None:
@@ -171,19 +180,32 @@ class Template:
         )
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
-        """Raises: WrongType, TooLarge."""
+        """Encode the arguments, and return a new job with them.
+
+        Raises:
+            WrongType: The function does not take these arguments, or one of them cannot be stored.
+            TooLarge: The arguments exceed the size limit.
+        """
         arguments, texts = self.encode(args, kwargs)
         return self.make_encoded(arguments, texts, parent)
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[bytes, bytes]:
-        """Return the `arguments` and `texts` of a job's record. Raises: WrongType."""
+        """Return the `arguments` and `texts` of a job's record.
+
+        Raises:
+            WrongType: A value has the wrong type.
+        """
         if self.signature is not UNTYPED:
             return self.signature.encode_arguments(args, kwargs), b""
         call, texts = shell_arguments.split(args, kwargs)
         return UNTYPED.encode_arguments(call.args, call.kwargs), texts
 
     def make_encoded(self, arguments: bytes, texts: bytes, parent: Parent | None = None) -> NewJob:
-        """Like `make`, with the results of `encode`. Raises: TooLarge."""
+        """Like `make`, with the results of `encode`.
+
+        Raises:
+            TooLarge: A size limit is exceeded.
+        """
         chosen = self._options
         now = CLOCK.read()
         job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process

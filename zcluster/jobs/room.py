@@ -30,38 +30,46 @@ T = TypeVar("T")
 
 GAUGE_S: Final = 2.0
 GAUGE_IDLE_S: Final = 60.0
-"""The store is measured at the first interval while jobs change, and else at the second."""
+"""The store is measured every GAUGE_S while jobs change, and every GAUGE_IDLE_S otherwise."""
 PAGE: Final = 2_000
 SHARE: Final = 0.1
 """The share of the history that a client deletes before it tries its write again."""
 SLOW_SURVEY_S: Final = 1.0
 DELETIONS_MAX: Final = 40
-"""In one transaction; etcd takes no more."""
+"""The jobs that one transaction deletes. etcd's limit on operations allows no more."""
 
 
 # -- in a job runner --------------------------------------------------------------------------------------------------
 def measure_fill(spec: ClusterSpec, changes: Callable[[], int], end: threading.Event) -> Iterator[float]:
     """Yield the share of the quota that is in use, until `end` is set. `changes` rises whenever jobs change."""
-    seen, idle_until = -1, 0.0
+    changes_seen = -1
+    idle_until = 0.0
     while not end.wait(GAUGE_S):
-        if seen != (seen := changes()) or time.monotonic() >= idle_until:
+        changes_before = changes_seen
+        changes_seen = changes()
+        if changes_seen != changes_before or time.monotonic() >= idle_until:
             idle_until = time.monotonic() + GAUGE_IDLE_S
             with suppress(Error, OSError):
                 yield _fill(spec)
 
 
 def _fill(spec: ClusterSpec) -> float:
+    """Return the share of the quota that is in use on the most up-to-date node, or 0 if no node reports a quota."""
     from zcluster.config import load_spec
     from zcluster.system.ask import ask_status
 
     spec = load_spec(spec.path)
     answers = ask_status(spec, [node.name for node in spec.nodes], timeout_s=1.0).values()
     newest = max(answers, key=lambda status: status.get("last_applied", 0), default={})
-    return float(newest["store_bytes"] / newest["quota_bytes"]) if newest.get("quota_bytes") else 0.0
+    if not newest.get("quota_bytes"):
+        return 0.0
+    return float(newest["store_bytes"] / newest["quota_bytes"])
 
 
 # -- in a client ------------------------------------------------------------------------------------------------------
 class _Ended(NamedTuple):
+    """A done or cancelled job. `ended` comes first, so that a heap yields the oldest job first."""
+
     ended: int
     queue: str
     id: str
@@ -72,7 +80,8 @@ class _Ended(NamedTuple):
 def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
     """Repeat a write that the store has refused, deleting the oldest done and cancelled jobs until it fits.
 
-    Raises: LimitReached, if that is not enough. It names `jobs purge` if failed jobs take room.
+    Raises:
+        LimitReached: That is not enough. The message names `jobs purge` if failed jobs take room.
     """
     if not str(refusal).startswith("the store is full"):
         raise refusal
@@ -99,11 +108,13 @@ class _Surveys:
         self._failed = 0
 
     def run(self) -> Steps[tuple[list[_Ended], int]]:
+        """Return the result of `_survey`. Soon after a slow survey that found nothing, return no jobs instead."""
         began = time.monotonic()
         if began < self._not_before:
             return [], self._failed
         history, self._failed = yield from _survey()
-        if not history and (took_s := time.monotonic() - began) > SLOW_SURVEY_S:
+        took_s = time.monotonic() - began
+        if not history and took_s > SLOW_SURVEY_S:
             self._not_before = began + 10 * took_s
         return history, self._failed
 
@@ -112,24 +123,33 @@ _SURVEYS: Final = _Surveys()
 
 
 def _survey() -> Steps[tuple[list[_Ended], int]]:
-    """Return a heap of the jobs that may give way, and the number of failed ones."""
-    history, failed, existing = [], 0, set()
+    """Return a heap of the ended jobs that may be deleted for room, and the number of failed jobs."""
+    history = []
+    failed = 0
+    existing = set()
     for queue in (yield from queue_names()):
-        keys, after = QueueKeys(queue), None
+        keys = QueueKeys(queue)
+        after = None
         while page := (yield from listing(keys.jobs, after, PAGE)):
             for after, value in page.items():
-                job_id, record = after[len(keys.jobs) :], records.JOB.try_read(value)
+                job_id = after[len(keys.jobs) :]
+                record = records.JOB.try_read(value)
                 existing.add((queue, job_id))
                 if record is not None and record.state == "failed":
                     failed += 1
                 elif record is not None and record.ended and not record.runner:
                     history.append(_Ended(record.ended, queue, job_id, value, record))
-    free = [job for job in history if (up := job.record.parent) is None or (up.queue, up.id) not in existing]
-    heapq.heapify(free)
-    return free, failed
+    deletable = []
+    for job in history:
+        parent = job.record.parent
+        if parent is None or (parent.queue, parent.id) not in existing:  # a parent may still need its child's result
+            deletable.append(job)
+    heapq.heapify(deletable)
+    return deletable, failed
 
 
 def _delete(jobs: Sequence[_Ended]) -> Steps[None]:
+    """Delete jobs that have not changed, and note in their queues that history was deleted early."""
     for batch in _batches([transitions.delete(QueueKeys(job.queue), job) for job in jobs]):
         if not (yield from _commit(batch)):  # one of them has changed, or they have too many data keys together
             for write in batch:
@@ -152,6 +172,7 @@ def _commit(writes: list[Write]) -> Steps[bool]:
 
 
 def transact(writes: list[Write], kv: Any, timeout: float) -> Any:
+    """Commit writes in one transaction. With `writes` bound, this is a step for a blocking or an async store."""
     transaction = kv.transaction()
     for write in writes:
         add_write(transaction, write)

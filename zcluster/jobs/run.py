@@ -126,7 +126,9 @@ class Run:
 
         Each call is one write. Reports are dropped while the store is unavailable or full.
 
-        Raises: WrongType, TooLarge.
+        Raises:
+            WrongType: A value has the wrong type.
+            TooLarge: A size limit is exceeded.
         """
         journal = self._journal
         data = journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
@@ -149,7 +151,10 @@ class Run:
         A step that is cut short runs again. One that raises runs again when the job is retried. For an `async def`,
         await the step. A step that writes in an SQL transaction around it is stored when that transaction commits.
 
-        Raises: the function's exception; WrongType or TooLarge, if its result cannot be stored.
+        An exception of the function is passed on.
+
+        Raises:
+            WrongType, TooLarge: The function's result cannot be stored.
         """
         self._check_step(name, function)
         stored, signature = self._begin(name, "step"), signature_of(function)
@@ -276,6 +281,7 @@ class Run:
         Args:
             name: the name of the step.
             function: a job function, the name of one, or a Django task.
+
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.
         """
@@ -299,7 +305,10 @@ class Run:
 
         The block itself runs in every run of the job, but its operations have results only in the run that commits it.
 
-        Raises: Conflict, if a comparison fails; the error of an operation. Nothing is applied in either case.
+        The error of a failed operation is passed on. After any such error, nothing is applied.
+
+        Raises:
+            Conflict: A comparison fails.
         """
         journal = self._journal
         stored, transaction = self._begin(name, "transaction"), journal.transaction()
@@ -341,7 +350,12 @@ class Run:
         return signature.decode_result(result, in_workflow=True)
 
     def _child_outcome(self, name: str, keys: QueueKeys, child_id: str, timeout: int | None) -> bytes:
-        """Return the encoded result of a child, or end the run to wait for it. Raises: JobFailed, Timeout."""
+        """Return the encoded result of a child, or end the run to wait for it.
+
+        Raises:
+            JobFailed: The child has failed or was cancelled.
+            Timeout: The child has not ended in time.
+        """
         journal = self._journal
         journal.check_going()
         call = self._count_call(name)
@@ -364,7 +378,12 @@ class Run:
         raise Timeout(f"the child {name!r} has not ended in time; it goes on as job {child_id!r}")
 
     def _read_outcome(self, name: str, call: int, keys: QueueKeys, child_id: str, child: JobRecord) -> bytes:
-        """Return the result of a child that has ended. Raises: JobFailed, UnknownJob."""
+        """Return the result of a child that has ended.
+
+        Raises:
+            JobFailed: The child has failed or was cancelled.
+            UnknownJob: The child's result is no longer kept.
+        """
         data = keys.data(child_id, child)
         if child.state == "done":
             result = child.result or self._journal.get(data.result)

@@ -54,7 +54,11 @@ class Code:
         own: the names of those that a given module defines, or that were given singly.
         hooks: name -> the module whose hook provides that function.
         queues: those of the functions, and those that the modules name.
-    Raises: InvalidInput, WrongType, Conflict.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+        Conflict: The request conflicts with the current state.
     """
 
     def __init__(self, sources: Iterable[Source]) -> None:
@@ -64,8 +68,10 @@ class Code:
         self.hooks: dict[str, str] = {}
         self.queues: set[str] = set()
         for source in sources:
-            if isinstance(source, str | ModuleType):
-                self._add_module(definition.load_module(source) if isinstance(source, str) else source)
+            if isinstance(source, str):
+                self._add_module(definition.load_module(source))
+            elif isinstance(source, ModuleType):
+                self._add_module(source)
             else:
                 definition.add_job(self.functions, source)
                 self.own.add(required_spec(source).name)
@@ -121,8 +127,12 @@ class JobRunner:
         self._requests: queue.SimpleQueue[Literal["stop", "loop ended"]] = queue.SimpleQueue()
         self._ended = threading.Event()
         self._error: BaseException | None = None
-        self._presence = None if self._spec is None else Presence.open(self._spec.directory)
-        directory = self._spec.directory if self._spec is not None and self._presence is not None else ""
+        self._presence: Presence | None = None
+        directory = ""  # stays empty unless marks of presence can be kept
+        if self._spec is not None:
+            self._presence = Presence.open(self._spec.directory)
+            if self._presence is not None:
+                directory = self._spec.directory
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
         self._loops = [self._new_loop(name, code, skip_delays) for name in self.queues]
@@ -133,7 +143,8 @@ class JobRunner:
         threading.Thread(target=self._supervise, name="zcluster-jobs", daemon=True).start()
 
     def _new_loop(self, name: str, code: Code, skip_delays: bool) -> QueueLoop:
-        client, specs = self._client, {name: required_spec(function) for name, function in code.functions.items()}
+        """Build the scheduler, the launchers and the loop of the queue `name`."""
+        specs = {name: required_spec(function) for name, function in code.functions.items()}
         identity = RunnerRecord(
             FORMAT,
             time.time_ns(),
@@ -146,20 +157,25 @@ class JobRunner:
         )
         if self._spec is None:
             specs = {function: _for_adapter(spec) for function, spec in specs.items()}
+            operations_max = ADAPTER_OPERATIONS_MAX
+            attempts_max = Settings().attempts_max
+        else:
+            operations_max = self._spec.settings.transaction_ops_max
+            attempts_max = self._spec.settings.attempts_max
         scheduler = Scheduler(
             name,
             self.id,
             identity,
             {spec.name: Deployed.of(spec, name) for spec in specs.values()},
             workers=1,
-            operations_max=ADAPTER_OPERATIONS_MAX if self._spec is None else self._spec.settings.transaction_ops_max,
-            attempts_max=(Settings() if self._spec is None else self._spec.settings).attempts_max,
+            operations_max=operations_max,
+            attempts_max=attempts_max,
             skip_delays=skip_delays,
         )
         reserved = self._launchers.reserved(name)
         count_workers = (lambda: reserved) if reserved else self._count_workers
         launchers = self._launchers.for_queue(name, specs, count_workers)
-        return QueueLoop(client.kv, scheduler, launchers, self._presence, count_workers)
+        return QueueLoop(self._client.kv, scheduler, launchers, self._presence, count_workers)
 
     def _count_workers(self) -> int:
         """Return the number of workers, which `scale` may have changed, or else the last one known."""
@@ -174,7 +190,8 @@ class JobRunner:
     # -- threads ------------------------------------------------------------------------------------------------------
     def _supervise(self) -> None:
         """Start the loops, carry out `stop`, and clean up when all loops have ended."""
-        alive, give_up_at = len(self._loops), None
+        alive = len(self._loops)
+        give_up_at = None
         for loop in self._loops:
             threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
         if self._spec is not None:
@@ -190,7 +207,8 @@ class JobRunner:
                 if all(loop.registered.is_set() for loop in self._loops):
                     self.ready.set()
                 continue
-            alive -= request == "loop ended"
+            if request == "loop ended":
+                alive -= 1
             if give_up_at is None and (request == "stop" or self._error is not None):
                 give_up_at = time.monotonic() + STOP_S
                 for loop in self._loops:
@@ -205,14 +223,18 @@ class JobRunner:
         self._ended.set()
 
     def _watch_fill(self, spec: ClusterSpec) -> None:
+        """Tell the loops how full the store is, until the job runner ends. This runs on a thread of its own."""
         for fill in room.measure_fill(spec, lambda: sum(loop.commits for loop in self._loops), self._ended):
             for loop in self._loops:
                 loop.store_filled(fill)
 
     def _next_timeout(self, give_up_at: float | None) -> float | None:
+        """Return how long `_supervise` may wait for a request. Until the job runner is ready, it polls the loops."""
         if give_up_at is not None:
             return max(0.0, give_up_at - time.monotonic())
-        return None if self.ready.is_set() else 0.005
+        if self.ready.is_set():
+            return None
+        return 0.005
 
     def _run_loop(self, loop: QueueLoop) -> None:
         try:
@@ -246,7 +268,11 @@ class JobRunner:
             self._ended.wait()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the job runner has ended, and return whether it has. Raises: the error that ended it."""
+        """Wait until the job runner has ended, and return whether it has.
+
+        Raises:
+            Exception: The error that caused the end, if there was one.
+        """
         has_ended = self._ended.wait(timeout)
         if has_ended and self._error is not None:
             raise self._error
@@ -258,7 +284,8 @@ class JobRunner:
         while True:
             commits = [loop.commits for loop in self._loops]
             for loop in self._loops:
-                loop.notify_when_idle(idle := threading.Event())
+                idle = threading.Event()
+                loop.notify_when_idle(idle)
                 if not self._wait_for(idle, deadline):
                     return False
             if len(self._loops) == 1 or commits == [loop.commits for loop in self._loops]:
@@ -267,20 +294,35 @@ class JobRunner:
     def skip_delays(self) -> None:
         """End every delay, back-off, sleep and timeout of `receive` that is pending now. For tests."""
         for loop in self._loops:
-            loop.skip_delays(done := threading.Event())
+            done = threading.Event()
+            loop.skip_delays(done)
             self._wait_for(done, None)
 
     def wait_ready(self, timeout: float | None = START_S) -> bool:
-        """Wait for `ready`, and return whether it is set. Raises: the error that ended the job runner."""
-        return self._wait_for(self.ready, None if timeout is None else time.monotonic() + timeout)
+        """Wait for `ready`, and return whether it is set.
+
+        Raises:
+            Exception: The error that ended the job runner.
+        """
+        deadline = None if timeout is None else time.monotonic() + timeout
+        return self._wait_for(self.ready, deadline)
 
     def _wait_for(self, event: threading.Event, deadline: float | None) -> bool:
-        while not event.wait(0.1 if deadline is None else min(0.1, max(0.0, deadline - time.monotonic()))):
+        """Wait for an event until a monotonic deadline, and return whether it is set.
+
+        Raises:
+            Closed: The job runner has ended. If an error has ended it, that error is raised instead.
+        """
+        while True:
+            poll_s = 0.1
+            if deadline is not None:
+                poll_s = min(poll_s, max(0.0, deadline - time.monotonic()))
+            if event.wait(poll_s):
+                return True
             if self.wait(0):
                 raise Closed("this job runner has ended; start another with client.jobs.run()")
             if deadline is not None and time.monotonic() >= deadline:
                 return False
-        return True
 
     def __enter__(self) -> Self:
         return self
@@ -297,12 +339,21 @@ class JobRunner:
 
 
 def require_workers(spec: ClusterSpec) -> None:
-    """Raises: Conflict, if the cluster has no workers. Jobs that were claimed there would never start."""
+    """Check that a cluster has workers. Without any, the jobs that are claimed would never start.
+
+    Raises:
+        Conflict: The cluster has no workers.
+    """
     if not load_spec(spec.path).settings.workers:
         add = f"add some: {command(spec.path)} scale --workers 1"
         raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; {add}")
 
 
 def _for_adapter(spec: JobSpec) -> JobSpec:
-    """On Dask and Ray each run takes a worker, and nothing has a timeout. One that the user has set is an error."""
-    return spec._replace(overlap=1, timeout=0 if spec.name.startswith(HOOK_PREFIX) else spec.timeout)
+    """Adapt a function's options to Dask and Ray, where each run takes a worker and nothing has a timeout.
+
+    A failure hook loses its timeout. A timeout that the user has set stays, so that the launcher refuses it.
+    """
+    if spec.name.startswith(HOOK_PREFIX):
+        return spec._replace(overlap=1, timeout=0)
+    return spec._replace(overlap=1)

@@ -82,7 +82,11 @@ def _clock_change(zone: tzinfo, before: int, after: int) -> int:
 
 
 def cron_schedule(line: object, timezone: object) -> Schedule:
-    """Check a cron line and a time zone. Raises: InvalidInput."""
+    """Check a cron line and a time zone.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     from cronsim import CronSimError
 
     expected = 'five fields (minute, hour, day, month, weekday), such as "30 2 * * *"'

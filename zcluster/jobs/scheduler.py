@@ -177,7 +177,9 @@ class Scheduler:
         return self.registration
 
     def lose_sync(self) -> None:
-        self.registration, self.in_sync = None, False
+        """Stop acting until a new registration has come back through the watch."""
+        self.registration = None
+        self.in_sync = False
 
     def load(self, listing: Mapping[str, bytes]) -> None:
         """Replace the copy with a listing of the queue. The watch must begin before that listing."""
@@ -190,8 +192,9 @@ class Scheduler:
             self._apply(key, value)
 
     def change(self, key: str, value: bytes | None) -> None:
-        """Take a change from the watch."""
-        if echoes := self._echoes.pop(key, 0):
+        """Apply a change from the watch, unless it only echoes a write that `committed` has applied already."""
+        echoes = self._echoes.pop(key, 0)
+        if echoes:
             # The write compared this key, so no other change of it lies between the copy and the write.
             if echoes > 1:
                 self._echoes[key] = echoes - 1
@@ -203,13 +206,16 @@ class Scheduler:
             self.lose_sync()
 
     def _apply(self, key: str, value: bytes | None) -> None:
+        """Update the copy of the queue for one key. A value of None means that the key was deleted."""
         keys = self.keys
         if key.startswith(keys.jobs):
             self._apply_job(key[len(keys.jobs) :], value, None)
             return
         is_foreign_summary = key == keys.summary and value not in (self._own_summary, self._values.get(key))
-        if is_foreign_summary and (summary := records.SUMMARY.try_read(value or b"")) is not None:
-            self.backlog.figures.adopt(summary.figures)
+        if is_foreign_summary:
+            summary = records.SUMMARY.try_read(value or b"")
+            if summary is not None:
+                self.backlog.figures.adopt(summary.figures)
         if value is None:
             self._values.pop(key, None)
         else:
@@ -241,6 +247,7 @@ class Scheduler:
         self._summary_is_stale = True
 
     def _apply_runner(self, runner_id: str, record: RunnerRecord | None) -> None:
+        """Record that a job runner has come, changed or gone. Work out again what this one owns, and who is senior."""
         if record is None:
             self.runners.pop(runner_id, None)
             self._dead_runners.discard(runner_id)
@@ -265,7 +272,8 @@ class Scheduler:
         """Hand all functions over, and give back the claims that have not started."""
         if not self.draining:
             self._identity = replace(self._identity, draining=True)
-            self.owned, self.is_senior = [], False
+            self.owned = []
+            self.is_senior = False
             self.workload.drain()
             self.lose_sync()
 
@@ -318,12 +326,15 @@ class Scheduler:
         self._claim(batch, now)
         # Housekeeping waits one turn, so that it does not delay a job that finds the job runner idle.
         self._is_housekeeping_due = now >= self._next_housekeeping()
-        return batch if batch.writes else None
+        if not batch.writes:
+            return None
+        return batch
 
     def _keep_house(self, batch: Batch, now: int) -> None:
         """Summarize and sweep, in a part of the batch: neither these nor the claims may starve the other."""
         self._add_all(batch, self._summarize())
-        before, share = len(batch.writes), max(1, self._operations_max // 6)
+        before = len(batch.writes)
+        share = max(1, self._operations_max // 6)
         self._add_all(batch, islice(self.sweeper.writes(now), share))
         if not batch.is_full and len(batch.writes) - before < share:
             self._housekeeping_at = now + HOUSEKEEPING_INTERVAL
@@ -331,21 +342,26 @@ class Scheduler:
     def _next_housekeeping(self) -> int:
         if not self.is_senior:
             return NEVER
-        return max(self._housekeeping_at, 0 if self._summary_is_stale else self.sweeper.next_work())
+        work_at = 0 if self._summary_is_stale else self.sweeper.next_work()
+        return max(self._housekeeping_at, work_at)
 
     def _add_all(self, batch: Batch, writes: Iterator[Write]) -> None:
+        """Add writes until the batch is full. Skip keys that it has already, or that the store has just refused."""
         while not batch.is_full and (write := next(writes, None)) is not None:
             is_refused = write.key in self._refused and write.value is not None  # a deletion needs no room
             if not is_refused and write.key not in batch.keys:
                 batch.add(write)
 
     def _settle(self, now: int) -> Iterator[Write]:
+        """Yield the writes that store the outcomes of this job runner's finished runs."""
         for job_id, run in self.workload.finished.items():
             entry = self.backlog.jobs.get(job_id)
             if entry is not None and entry.record.runner == self.id and run.outcome is not None:
                 policy = self._functions[run.function].policy
                 write = transitions.settle(self.keys, entry, run.outcome, policy, self._attempts_max, now, run.duration)
-                yield self._complete(entry, write, now) if write.others else write
+                if write.others:
+                    write = self._complete(entry, write, now)
+                yield write
 
     def _complete(self, entry: Entry, write: Write, now: int) -> Write:
         """Add the hooks of a failure to a job's write, and leave out what a full store can do without."""
@@ -354,10 +370,12 @@ class Scheduler:
         return transitions.with_hooks(self.keys, entry.id, write, self._hooks, now)
 
     def _recover(self, now: int) -> Iterator[Write]:
+        """Yield the writes that remove dead job runners, take back orphaned jobs, and cancel replaced jobs."""
         for runner_id in sorted(self._dead_runners & self.runners.keys()):
             key = self.keys.runners + runner_id
             yield Write(key, self._values[key], None)
-        ended, self._ended_orphans = self._ended_orphans, {}
+        ended = self._ended_orphans
+        self._ended_orphans = {}
         for entry in ended.values():
             if entry.current and entry.record.runner not in self.runners:
                 yield self._complete(entry, transitions.reclaim(self.keys, entry, now), now)
@@ -367,40 +385,54 @@ class Scheduler:
                     yield transitions.cancel(self.keys, entry, now, "a newer job with the same key has replaced it")
 
     def _expire(self, batch: Batch, now: int) -> Iterator[Write]:
+        """Yield the writes that cancel the jobs which have not begun in time."""
         for function, expiring in self._expiring():
             while expiring.next_time() <= now:
-                batch.expired.append(entry := expiring.pop())
+                entry = expiring.pop()
+                batch.expired.append(entry)
                 write = transitions.expire(self.keys, entry, self._functions[function].policy.expires, now)
                 if write.key in batch.keys or write.key in self._refused:
                     self._expire_later.append(batch.expired.pop())
                 yield write
 
     def _restore_expired(self) -> None:
+        """Return to the backlog the expired jobs whose cancellation was not stored, for another try."""
         while self._expire_later:
-            if (entry := self._expire_later.pop()).current:
+            entry = self._expire_later.pop()
+            if entry.current:
                 self.backlog.expiring[entry.record.function].add(entry)
 
     def _expiring(self) -> Iterator[tuple[str, Deadlines]]:
+        """Yield each function of this job runner that has had expiring jobs, with their deadlines."""
         expiring = self.backlog.expiring
-        return ((function, expiring[function]) for function in (self.owned if expiring else ()) if function in expiring)
+        if not expiring:
+            return
+        for function in self.owned:
+            if function in expiring:
+                yield function, expiring[function]
 
     def _claim(self, batch: Batch, now: int) -> None:
-        """Claim the most urgent jobs that the limits allow, until the workers have enough."""
+        """Claim the most urgent jobs that the limits allow, until the workers have enough.
+
+        A *suspect* is a job that has lost several job runners in a row. Only one suspect runs at a time.
+        """
         backlog = self.backlog
         while self._passed_over:
             backlog.offer(self._passed_over.pop())
         if self.is_paused or len(self._refused) >= REFUSED_MAX:
             return
-        firsts: list[tuple[Rank, Entry]] = []
+        firsts: list[tuple[Rank, Entry]] = []  # a heap with the next job of each function
         claimed: Counter[str] = Counter()
-        lanes, room = self.workload.lanes, self.workload.room(self.workers)
+        lanes = self.workload.lanes
+        room = self.workload.room(self.workers)
         for function in self.owned:
             if room[lanes[function]] > 0:
                 self._push_first(firsts, function, 0, now)
         has_suspect = False
         while firsts and not batch.is_full:
             _, entry = heapq.heappop(firsts)
-            record, policy = entry.record, self._functions[entry.record.function].policy
+            record = entry.record
+            policy = self._functions[record.function].policy
             if room[lanes[record.function]] <= 0:
                 continue
             backlog.pop_ready(entry)
@@ -423,6 +455,7 @@ class Scheduler:
             self._push_first(firsts, record.function, claimed[record.function], now)
 
     def _add_claim(self, batch: Batch, entry: Entry, policy: Policy, now: int) -> None:
+        """Add a job's claim to the batch, with its conditions: the queue is not paused, and no claim was missed."""
         record = entry.record
         batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now))
         batch.popped.append(entry)
@@ -446,22 +479,26 @@ class Scheduler:
         return any(entry.record.interruptions >= SUSPECT_INTERRUPTIONS for entry in self.backlog.active.values())
 
     def _next_turn(self) -> Write:
+        """Return a swap of the queue's `turn` key. It fails if another job runner has swapped it unseen."""
         self._turns += 1
         return Write(self.keys.turn, self._values.get(self.keys.turn), f"{self.id} {self._turns:016x}".encode())
 
     def _summarize(self) -> Iterator[Write]:
+        """Yield the write of the queue's summary, if that has changed."""
         if self._summary_is_stale:
             self._summary_is_stale = False
             self.backlog.figures.retain(self.backlog.functions(), *(one.functions for one in self.runners.values()))
             summary = records.encode(replace(self.backlog.summary(), unstartable=self._unstartable))
-            stored, self._own_summary = self._values.get(self.keys.summary), summary
+            stored = self._values.get(self.keys.summary)
+            self._own_summary = summary
             if summary != stored:
                 yield Write(self.keys.summary, stored, summary)
 
     # -- the fate of a transaction ------------------------------------------------------------------------------------
     def committed(self, batch: Batch) -> None:
         """Note that the transaction was applied."""
-        echoes, jobs = self._echoes, self.keys.jobs
+        echoes = self._echoes
+        jobs = self.keys.jobs
         for write in batch.all_writes():
             if write.is_check:
                 continue
@@ -493,6 +530,7 @@ class Scheduler:
                 self._refused[write.key] = now + REFUSAL_PAUSE
 
     def _restore(self, batch: Batch) -> None:
+        """Put back what was taken from the backlog and the sweeper for a transaction that did not go through."""
         self._summary_is_stale = True
         self._expire_later += batch.expired
         for entry in batch.popped:
@@ -515,10 +553,16 @@ class Scheduler:
         parked = [run.claim.record for run in self.workload.parked.values()]
         firsts: list[tuple[Rank, Entry]] = []
         for function in self.owned:
-            if self.workload.lanes[function] == SHARED and (entry := self.backlog.peek_ready(function)) is not None:
+            if self.workload.lanes[function] != SHARED:
+                continue
+            entry = self.backlog.peek_ready(function)
+            if entry is not None:
                 freed = sum(one.function == function and one.priority < entry.record.priority for one in parked)
                 self._push_first(firsts, function, -freed, now)
-        return firsts[0][1].record.priority if firsts else -math.inf
+        if not firsts:
+            return -math.inf
+        _, most_urgent = firsts[0]
+        return most_urgent.record.priority
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def next_deadline(self, now: int) -> int:

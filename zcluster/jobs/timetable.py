@@ -55,13 +55,16 @@ class Timetable:
         self._due: dict[str, dict[str, None]] = {}  # function -> the names of stored schedules
 
     def set_stored(self, name: str, value: bytes | None) -> None:
-        """Take a change of a stored schedule. One that this release cannot read is left alone."""
-        if (old := self._stored.pop(name, None)) is not None:
+        """Record that a stored schedule has changed, or was deleted (None). Ignore a record that cannot be read."""
+        old = self._stored.pop(name, None)
+        if old is not None:
             self._due.get(old.function, {}).pop(name, None)
-        if value is not None and (record := records.STORED_SCHEDULE.try_read(value)) is not None:
-            self._stored[name] = record
-            heapq.heappush(self._times, (record.next, name))
-        if len(self._times) > 2 * len(self._stored) + 64:
+        if value is not None:
+            record = records.STORED_SCHEDULE.try_read(value)
+            if record is not None:
+                self._stored[name] = record
+                heapq.heappush(self._times, (record.next, name))
+        if len(self._times) > 2 * len(self._stored) + 64:  # most of the heap is outdated
             self._times = sorted((record.next, name) for name, record in self._stored.items())
 
     def writes(self, owned: Collection[str], now: int) -> Iterator[Write]:
@@ -69,58 +72,74 @@ class Timetable:
         yield from self._declared_writes(owned, now)
         while self._times and self._times[0][0] <= now:
             time, name = heapq.heappop(self._times)
-            if (record := self._stored.get(name)) is not None and record.next == time:
+            record = self._stored.get(name)
+            if record is not None and record.next == time:
                 self._due.setdefault(record.function, {})[name] = None
-        for function in owned if self._due else ():
+        if not self._due:
+            return
+        for function in owned:
             for name in self._due.get(function, ()):
-                if (write := self._stored_write(name, now)) is not None:
+                write = self._stored_write(name, now)
+                if write is not None:
                     yield write
 
     def next_time(self, owned: Collection[str], now: int) -> int:
         """Return the first time after `now` at which a schedule may be due."""
         times = [stored.next for _, _, stored in self._declared(owned) if stored is not None and stored.next > now]
-        return min([*times, self._times[0][0] if self._times else NEVER])
+        if self._times:
+            times.append(self._times[0][0])
+        else:
+            times.append(NEVER)
+        return min(times)
 
     def _declared(self, owned: Collection[str]) -> Iterator[tuple[str, Schedule | None, ScheduleRecord | None]]:
-        """Yield the functions that declare a schedule or have done so."""
+        """Yield each function that declares a schedule or once did, with that schedule and its stored record."""
         for function in owned:
-            declared, value = self._schedules.get(function), self._values.get(self._keys.schedules + function)
-            if declared is not None or value is not None:
-                yield (
-                    function,
-                    declared and declared.schedule,
-                    None if value is None else records.SCHEDULE.try_read(value),
-                )
+            declared = self._schedules.get(function)
+            value = self._values.get(self._keys.schedules + function)
+            if declared is None and value is None:
+                continue
+            schedule = None if declared is None else declared.schedule
+            stored = None if value is None else records.SCHEDULE.try_read(value)
+            yield function, schedule, stored
 
     def _declared_writes(self, owned: Collection[str], now: int) -> Iterator[Write]:
+        """Yield the writes for declared schedules. A new or changed schedule gets its next time, but no job yet."""
         for function, schedule, stored in self._declared(owned):
-            key, line = self._keys.schedules + function, records.schedule_key(function)
+            key = self._keys.schedules + function
+            line = records.schedule_key(function)  # the `key` option that all jobs of this schedule share
             if schedule is None:
                 yield Write(key, self._values[key], None)
                 continue
-            job_id, job = "" if stored is None else stored.job, transitions.NO_KEYS
+            job_id = "" if stored is None else stored.job
+            job = transitions.NO_KEYS
             if stored is not None and (stored.text, stored.timezone) == (schedule.text, schedule.timezone):
                 if stored.next > now or line in self._backlog.lines:
                     continue
-                job_id, priority = _job_id(function, stored.next), self._schedules[function].priority
+                job_id = _job_id(function, stored.next)
+                priority = self._schedules[function].priority
                 job = self._job(job_id, JobRecord(FORMAT, function, now, now, NO_ARGUMENTS, 0, priority, line))
             following = ScheduleRecord(FORMAT, schedule.text, schedule.timezone, schedule.next_after(now), job_id)
             yield Write(key, self._values.get(key), records.encode(following), others=job)
 
     def _stored_write(self, name: str, now: int) -> Write | None:
-        stored, line = self._stored[name], records.stored_schedule_key(name)
+        """Return the write that makes the job of a stored schedule. Return None while that job must wait."""
+        stored = self._stored[name]
+        line = records.stored_schedule_key(name)
         if stored.next > now or line in self._backlog.lines:
             return None
         try:
             following = Schedule(stored.cron, stored.timezone, stored.every).next_after(now)
         except Exception:  # such as a time zone that this program lacks; the schedule stays overdue
             return None
-        key, job_id = self._keys.stored_schedules + name, _job_id(name, stored.next, "schedule:")
+        key = self._keys.stored_schedules + name
+        job_id = _job_id(name, stored.next, "schedule:")
         record = JobRecord(FORMAT, stored.function, now, now, stored.arguments, 0, stored.priority, line)
         job = self._job(job_id, replace(record, hidden=stored.hidden, texts=stored.texts))
         return Write(key, self._values[key], records.encode(replace(stored, next=following, job=job_id)), others=job)
 
     def _job(self, job_id: str, record: JobRecord) -> transitions.Keys:
+        """Return the keys and values that store a new job, or none if a job with this id exists."""
         if job_id in self._backlog.jobs:
             return transitions.NO_KEYS
         policy = self._policies[record.function]

@@ -54,7 +54,7 @@ HOOK_PRIORITY: Final = 2**31 - 1
 WORKER_DIED: Final = "zcluster.errors.WorkerDied"
 _CLAIM_BYTES: Final = 28
 _SLACK_BYTES: Final = 12
-"""A first claim adds about _CLAIM_BYTES to a record, which is not padded again if it is less than this too short."""
+"""A first claim adds about _CLAIM_BYTES to a record. A record that shrinks by up to _SLACK_BYTES is not padded."""
 
 
 # -- the outcomes of a run --------------------------------------------------------------------------------------------
@@ -193,7 +193,8 @@ def add_write(transaction: Operations, write: Write) -> None:
 # -- transitions ------------------------------------------------------------------------------------------------------
 def new_job(keys: QueueKeys, job_id: str, record: JobRecord) -> Keys:
     """Return the keys of a job that a job runner makes. Large arguments move to their data key."""
-    record, data = replace(record, reserve=RESERVE), NO_KEYS
+    record = replace(record, reserve=RESERVE)
+    data = NO_KEYS
     if len(record.arguments) > INLINE_BYTES_MAX:
         data = ((keys.data(job_id, record).arguments, record.arguments),)
         record = replace(record, arguments=b"", has_data=True)
@@ -207,7 +208,8 @@ def unpaused(keys: QueueKeys) -> Write:
 
 def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bool, now: int) -> Write:
     """Give a waiting job to a job runner. `expired`: the time for which the workflow waited has come."""
-    old, wait = job.record, job.record.wait
+    old = job.record
+    wait = old.wait
     if wait is not None and wait.pending:
         wait = replace(wait, pending=False, expired=expired)
     running = replace(
@@ -244,14 +246,17 @@ def confirm(keys: QueueKeys, job: Stored, claimed: JobRecord, now: int) -> Write
 
 
 def _unparked(record: JobRecord, now: int) -> JobRecord:
-    attempt, first_started = record.attempt + (not record.resumes), record.first_started or now
+    """Return the record of a waiting job as running again, under the claim that it already has."""
+    attempt = record.attempt
+    if not record.resumes:
+        attempt += 1
     return replace(
         record,
         state="running",
         parked=False,
         attempt=attempt,
         resumes=False,
-        first_started=first_started,
+        first_started=record.first_started or now,
         started=now,
         reserve=record.reserve[_CLAIM_BYTES:],
     )
@@ -273,7 +278,8 @@ def settle(
         return _complete(keys, job, outcome, now, duration)
     if isinstance(outcome, Raised | Lost):
         duration = duration or max(0, now - old.started)
-    new, data = _released(old, duration), keys.data(job.id, old)
+    new = _released(old, duration)
+    data = keys.data(job.id, old)
     others: list[tuple[str, bytes | None]] = []
     match outcome:
         case Raised():
@@ -299,7 +305,9 @@ def settle(
 
 
 def _complete(keys: QueueKeys, job: Stored, returned: Returned, now: int, duration: int) -> Write:
-    old, is_large = job.record, len(returned.result) > INLINE_BYTES_MAX
+    """Mark a job as done. A large result goes to a data key instead of the record."""
+    old = job.record
+    is_large = len(returned.result) > INLINE_BYTES_MAX
     done = replace(
         old,
         state="done",
@@ -315,10 +323,13 @@ def _complete(keys: QueueKeys, job: Stored, returned: Returned, now: int, durati
         duration=duration,
         reserve=b"",
     )
-    return _write(keys, job, done, [(keys.data(job.id, old).result, returned.result)] if is_large else None)
+    if is_large:
+        return _write(keys, job, done, [(keys.data(job.id, old).result, returned.result)])
+    return _write(keys, job, done)
 
 
 def _released(record: JobRecord, duration: int = 0) -> JobRecord:
+    """Return the next version of a record, which no job runner holds. Its state stays."""
     serial = record.serial + 1
     return replace(record, serial=serial, runner="", parked=False, has_data=True, duration=duration, reserve=b"")
 
@@ -336,6 +347,7 @@ def is_final(record: JobRecord, raised: Raised, retries: int) -> bool:
 
 
 def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int) -> JobRecord:
+    """Count a failure. The job then fails for good, or waits for a retry after its back-off."""
     is_last = is_final(record, raised, policy.retries)
     record = replace(
         record,
@@ -347,9 +359,11 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
     )
     if is_last:
         return replace(record, state="failed", ended=now, final=raised.final)
-    longest = max(policy.backoff, BACKOFF_MAX) if policy.backoff_max is None else policy.backoff_max
+    longest = policy.backoff_max
+    if longest is None:
+        longest = max(policy.backoff, BACKOFF_MAX)
     pause = backoff(policy.backoff, record.failures - 1, longest)
-    if policy.jitter:
+    if policy.jitter:  # a hash stands in for a random number, so that this function stays pure
         chance = int.from_bytes(blake2b(b"%d %d" % (record.created, record.serial), digest_size=4).digest()) / 2**32
         pause -= int(pause * policy.jitter * chance)
     return replace(record, state="waiting", due=now + pause if pause else 0)
@@ -365,6 +379,7 @@ def _put_back(record: JobRecord, reason: str) -> JobRecord:
 
 
 def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int, now: int) -> JobRecord:
+    """Return the record after the run's process has ended. The job waits again, unless it may not be repeated."""
     record = replace(record, deaths=record.deaths + lost.charged)
     if record.deaths >= attempts_max:
         return _died(record, f"{lost.reason}. That happened in {record.deaths} attempts, so it is not run again", now)
@@ -387,7 +402,10 @@ def reclaim(keys: QueueKeys, job: Stored, now: int) -> Write:
 
 
 def give_up(keys: QueueKeys, job: Stored, policy: Policy, now: int) -> Write:
-    """Fail a waiting job that has lost too many job runners. Only one that has its function knows its hooks."""
+    """Fail a waiting job that has lost too many job runners.
+
+    This is left to a job runner that has the job's function, since no other knows its failure hooks.
+    """
     old = job.record
     reason = f"its job runner vanished in {old.interruptions} attempts in a row, so it is not run again"
     new = replace(_died(_released(old), reason, now), keep_failed=policy.keep_failed)
@@ -398,16 +416,21 @@ def cancel(keys: QueueKeys, job: Stored, now: int, reason: str = "") -> Write:
     """Cancel a job that is waiting, running or failed."""
     old = job.record
     new = replace(old, state="cancelled", serial=old.serial + 1, ended=now, parked=False, has_data=True, reserve=b"")
-    return _write(keys, job, replace(new, error=reason, error_type="") if reason else new)
+    if reason:
+        new = replace(new, error=reason, error_type="")
+    return _write(keys, job, new)
 
 
 def begin_by(record: JobRecord, expires: int) -> int:
     """Return the time at which a waiting job expires. `expires` is its function's."""
     limit = record.expires or expires
-    return max(record.queued, record.due) + limit if limit and not record.started else NEVER
+    if not limit or record.started:
+        return NEVER
+    return max(record.queued, record.due) + limit
 
 
 def expire(keys: QueueKeys, job: Stored, expires: int, now: int) -> Write:
+    """Cancel a job that has not begun in time. `expires` is its function's limit."""
     return cancel(keys, job, now, f"it expired: not begun within {(job.record.expires or expires) / SECOND:.9g} s")
 
 
@@ -417,7 +440,8 @@ def with_hooks(keys: QueueKeys, job_id: str, write: Write, hooks: Sequence[str],
     if failed is None or failed.state != "failed" or failed.function in hooks:
         return write
     traceback = dict(write.others).get(keys.data(job_id, failed).traceback) or b""
-    arguments, others = encode(((keys.queue, job_id, write.value, traceback), {})), write.others
+    arguments = encode(((keys.queue, job_id, write.value, traceback), {}))
+    others = write.others
     for number, hook in enumerate(hooks):
         record = JobRecord(FORMAT, hook, now, now, arguments, 0, HOOK_PRIORITY, hidden=True)
         others += new_job(keys, hook_id(job_id, failed, number), record)
@@ -465,6 +489,7 @@ def delete(keys: QueueKeys, job: Stored) -> Write:
 
 
 def _parent_signal(record: JobRecord) -> str:
+    """Return the key whose existence tells a child's parent that the child has ended."""
     parent = record.parent
     assert parent is not None
     return QueueKeys(parent.queue).signal(reference(parent.id, parent.created), child_signal(parent.step))
@@ -473,7 +498,11 @@ def _parent_signal(record: JobRecord) -> str:
 def _write(
     keys: QueueKeys, job: Stored, record: JobRecord, others: list[tuple[str, bytes | None]] | None = None
 ) -> Write:
-    """Encode a new version of a record. A job that has not ended keeps its size; one that has tells its parent."""
+    """Return the write that stores a new version of a job's record.
+
+    The record of a job that has not ended is padded to keep its size, so that a full store still accepts it. A job that
+    has ended signals its parent, and frees its `unique` text.
+    """
     value = encode(record)
     if record.state not in ENDED:
         spare = len(job.value) - len(value)

@@ -73,7 +73,11 @@ class Converter:
         return restoring.decode_again(self._annotation, self.decode, bytes(data))
 
     def encode(self, value: object, what: str) -> bytes:
-        """Raises: WrongType, naming the value as `what`."""
+        """Encode a value, and check that it would come back unchanged.
+
+        Raises:
+            WrongType: The value cannot be stored. The message calls it `what`.
+        """
         try:
             if type(value) in self.exact_types:
                 return _encode(value)
@@ -180,7 +184,11 @@ class Signature:
         return self._keywords.get(parameter, self._other_keywords)
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Raises: WrongType, if the function does not take these arguments or one of them cannot be stored."""
+        """Check the arguments of a call, and encode them.
+
+        Raises:
+            WrongType: The function does not take these arguments, or one of them cannot be stored.
+        """
         shape = (*map(type, args), *kwargs, *map(type, kwargs.values())) if kwargs else tuple(map(type, args))
         if shape in self._exact_shapes:
             try:
