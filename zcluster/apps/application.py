@@ -33,7 +33,9 @@ class Application:
 
     Attributes:
         jobs: the job runner, once it has started; None if the module has no jobs.
-    Raises: NotSupported.
+
+    Raises:
+        NotSupported: The request is not supported here.
     """
 
     def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
@@ -52,7 +54,7 @@ class Application:
         self._runs: list[Future[None]] = []
 
     def prepare(self, on_progress: Callable[[tuple[str, ...]], object] = lambda names: None) -> None:
-        """Show that each service and consumer can run, without taking any work. Raises: the first one's error.
+        """Show that each service and consumer can run, without taking any work. The first error is passed on.
 
         Args:
             on_progress: gets those that are still starting, such as "service Embedder", whenever that changes.
@@ -123,7 +125,11 @@ class Application:
         return Declared(functions=contents.job_names(), services=contents.names("service"), consumers=self.consumers())
 
     def wait_ready(self, timeout: float | None = None) -> bool:
-        """Wait until all parts get work, and return whether they do. Raises: the error that ended the application."""
+        """Wait until all parts get work, and return whether they do.
+
+        Raises:
+            Exception: The error that ended the application.
+        """
         events = [*(part.serving for part in self.parts), *([] if self.jobs is None else [self.jobs.ready])]
         deadline = None if timeout is None else time.monotonic() + timeout
         for event in events:
@@ -155,7 +161,11 @@ class Application:
             run.exception()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the application has ended, and return whether it has. Raises: the error that ended it."""
+        """Wait until the application has ended, and return whether it has.
+
+        Raises:
+            Exception: The error that caused the end, if there was one.
+        """
         if wait(self._runs, timeout).not_done:
             return False
         for run in self._runs:
@@ -179,7 +189,11 @@ def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) 
     Args:
         module: a module, its name, or the path of a .py file.
         skip_delays: see `Jobs.run`.
-    Raises: InvalidInput (the module cannot be imported, or a part of it cannot start), Conflict, NotSupported.
+
+    Raises:
+        InvalidInput: The module cannot be imported, or a part of it cannot start.
+        Conflict: The request conflicts with the current state.
+        NotSupported: The request is not supported here.
     """
     contents = Contents(definition.load_module(module) if isinstance(module, str) else module)
     contents.require_complete()
@@ -187,6 +201,10 @@ def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) 
 
 
 def _watch_fork(fork: Fork, runs: Collection[Future[None]]) -> None:
-    """Return when the runs have ended. Raises: Error, if they can start no more processes."""
+    """Return when the runs have ended.
+
+    Raises:
+        Error: If they can start no more processes.
+    """
     while wait(runs, FORK_POLL_S).not_done:
         fork.check_alive()

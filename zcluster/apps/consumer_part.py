@@ -2,6 +2,16 @@
 
 On a cluster, each member is a process of the program's own (`jobs.processes`). With the store in etcd there are no such
 processes, so each member is a thread, which cannot be interrupted.
+
+`apps.application` drives one part for each consumer of a module, and `testing.consumers` does so in tests:
+
+    prepare   checks that the consumer can start
+    run       starts the members, and replaces those that die; it returns when all have ended after `drain` or `stop`
+    drain     lets each member finish its batch; `stop` interrupts the batches instead
+    close     ends the processes
+
+The members call back from other threads: `_on_note` with their progress, and `_on_end` at their end. The condition
+`_changed` guards the slots, and wakes `run`.
 """
 
 from __future__ import annotations
@@ -56,7 +66,12 @@ class _Slot:
         life: the future of the current member; None between two members.
         leave, interrupt: end the current member after its batch, or at once.
         began_at: the start of the batch in hand, which is at `place`.
-        name: the latest member's, in the group's keys.
+        name: the latest member's name in the group's keys.
+        start_at: the earliest start of the next member, after the back-off.
+        deaths: the members that have died in a row, without a commit or a quiet period between.
+        problem: why the member cannot work at present; empty if it can.
+        is_open, is_leaving: the member has joined its group, or has begun to leave it.
+        is_overdue: the member was interrupted because its batch exceeded the timeout.
     """
 
     life: Future[Any] | None = None
@@ -74,7 +89,11 @@ class _Slot:
 
 
 class ConsumerPart(Part):
-    """Raises: NotSupported, for a timeout without a cluster."""
+    """The part of an application that runs one consumer, with a `_Slot` for each of its members.
+
+    Raises:
+        NotSupported: The consumer has a timeout, and there is no cluster.
+    """
 
     def __init__(self, consumer: Consumer, function: Callable[..., object], host: Host) -> None:
         super().__init__()
@@ -100,6 +119,7 @@ class ConsumerPart(Part):
 
     # -- starting -----------------------------------------------------------------------------------------------------
     def prepare(self) -> None:
+        """Check that the consumer can start, by setting up one process, or this one if the members are threads."""
         self._check_partitions()
         if self._processes is None:
             self._host.set_up()
@@ -110,8 +130,13 @@ class ConsumerPart(Part):
             raise InvalidInput(f"the consumer {self.consumer.name} cannot start: {error}") from error
 
     def _check_partitions(self) -> None:
-        """Raises: Conflict, if the number of partitions is to change while members run that a deploy does not end."""
-        consumer, wanted = self.consumer, self.consumer.options.partitions
+        """Check that the group can have the number of partitions that the consumer asks for.
+
+        Raises:
+            Conflict: The number is to change, but the group has members that a deploy does not end.
+        """
+        consumer = self.consumer
+        wanted = consumer.options.partitions
         deployed = () if self._spec is None else deployments.read_valid(self._spec.path)
         if wanted is None or any(f"consumer {consumer.name}" in one.declared.exclusive() for one in deployed):
             return
@@ -128,50 +153,66 @@ class ConsumerPart(Part):
             )
 
     def _start(self, slot: _Slot) -> None:
+        """Start a member in an empty slot, as a process or else as a thread."""
         slot.is_leaving = slot.is_overdue = False
         if self._processes is None:
             loop = MemberLoop(self._host.client, self.consumer, self._function, partial(self._on_note, slot))
-            slot.life, slot.leave = on_thread(loop.run), loop.leave
+            slot.life = on_thread(loop.run)
+            slot.leave = loop.leave
             slot.interrupt = partial(self._abandon, slot)
         else:
             request = job_host.Start(self.consumer.name, "member", b"")
             run = self._processes.submit_lasting(request, lambda data: self._on_note(slot, consuming.decode_note(data)))
-            slot.life, slot.leave, slot.interrupt = run.future, run.ask_to_end, partial(run.future.cancel, running=True)
+            slot.life = run.future
+            slot.leave = run.ask_to_end
+            slot.interrupt = partial(run.future.cancel, running=True)
         slot.life.add_done_callback(partial(self._on_end, slot))
 
     # -- keeping the members alive ------------------------------------------------------------------------------------
     def run(self) -> None:
+        """Keep a member in each slot. Return once all members have ended after `drain` or `stop`."""
         with self._changed:
             while not self._is_draining or any(slot.life is not None for slot in self._slots):
                 now = time.monotonic()
                 due = min([self._tend(slot, now) for slot in self._slots])
-                self._changed.wait(min(due - now, TICK_S if self._is_draining else threading.TIMEOUT_MAX))
+                longest_s = TICK_S if self._is_draining else threading.TIMEOUT_MAX
+                self._changed.wait(min(due - now, longest_s))
 
     def _tend(self, slot: _Slot, now: float) -> float:
-        """Start or interrupt a member if that is due, and return the next time at which it may be."""
+        """Start or interrupt a slot's member if that is due. Return the time at which to look at the slot again."""
         if slot.life is None:
-            if self._is_draining or now < slot.start_at:
-                return math.inf if self._is_draining else slot.start_at
+            if self._is_draining:
+                return math.inf
+            if now < slot.start_at:
+                return slot.start_at
             self._start(slot)
         timeout_s = self.consumer.timeout / SECOND or math.inf
-        if now < (limit := min(slot.began_at + timeout_s, self._give_up_at)):
-            return min(limit, now + timeout_s)
+        interrupt_at = min(slot.began_at + timeout_s, self._give_up_at)
+        if now < interrupt_at:
+            return min(interrupt_at, now + timeout_s)  # the start of a batch does not wake `run`
         slot.is_overdue = now >= slot.began_at + timeout_s
         slot.interrupt()
-        return now if slot.life is None else now + TICK_S
+        if slot.life is None:
+            return now
+        return now + TICK_S
 
     def _abandon(self, slot: _Slot) -> None:
-        """Stop waiting for a thread, but not while it has no batch: it is about to give up its partitions then."""
+        """Stop waiting for a member that is a thread, since it cannot be interrupted.
+
+        A member without a batch gets TICK_S more, because it is about to give up its partitions.
+        """
         if slot.began_at < math.inf or time.monotonic() > self._give_up_at + TICK_S:
             slot.life = None
 
     def _on_note(self, slot: _Slot, note: Note) -> None:
+        """Update a slot from a note that its member has sent, such as at the start and the end of a batch."""
         with self._changed:
             if note.event == "leaving":
                 slot.is_leaving = True
                 self._changed.notify_all()
             elif note.event == "opened":
-                slot.is_open, slot.name = True, note.text
+                slot.is_open = True
+                slot.name = note.text
                 self.serving.set()
             elif note.event == "problem":
                 if note.text != slot.problem:
@@ -179,46 +220,67 @@ class ConsumerPart(Part):
                 slot.problem = note.text
             else:
                 slot.problem = ""
-                slot.began_at, slot.place = (time.monotonic(), note.text) if note.event == "began" else (math.inf, "")
+                if note.event == "began":
+                    slot.began_at = time.monotonic()
+                    slot.place = note.text
+                else:
+                    slot.began_at = math.inf
+                    slot.place = ""
                 if note.event == "failed":
-                    self._failures, self._last_error = self._failures + 1, note.text
+                    self._failures += 1
+                    self._last_error = note.text
                 elif note.event in ("committed", "idle"):
                     slot.deaths = 0
 
     def _on_end(self, slot: _Slot, life: Future[Any]) -> None:
+        """Empty the slot of a member that has ended, and set the time at which its successor may start."""
         with self._changed:
             error = None if life.cancelled() else life.exception()
             if not self._is_draining and not isinstance(error, Closed):
                 self._count_death(slot, error)
             elif isinstance(error, CancelledError) and slot.name and not slot.is_overdue:
                 self._interrupted.append(slot.name)
-            slot.life, slot.began_at, slot.place, slot.is_open = None, math.inf, "", False
+            slot.life = None
+            slot.began_at = math.inf
+            slot.place = ""
+            slot.is_open = False
             slot.start_at = time.monotonic() + backoff_s(slot.deaths)
             self._changed.notify_all()
 
     def _count_death(self, slot: _Slot, error: BaseException | None) -> None:
-        reason = f"its batch took more than {self.consumer.timeout / SECOND:g} s" if slot.is_overdue else str(error)
-        self._last_error = f"{reason} at {slot.place}" if slot.place else reason
+        """Count and log the unexpected end of a member."""
+        reason = str(error)
+        if slot.is_overdue:
+            reason = f"its batch took more than {self.consumer.timeout / SECOND:g} s"
+        if slot.place:  # the member had a batch in hand
+            reason += f" at {slot.place}"
+            self._failures += 1
+        self._last_error = reason
         self._restarts += 1
-        self._failures += bool(slot.place)
         slot.deaths += 1
+        traceback = ""
         if isinstance(error, NotReady):
             slot.problem = f"a member cannot start: {error}"
-        text = f"{self._last_error}\n{error.traceback if isinstance(error, NotReady) else ''}".rstrip()
+            traceback = error.traceback
+        text = f"{reason}\n{traceback}".rstrip()
         LOGGER.warning("consumer %s starts a member again: %s", escape(self.consumer.name), escape_lines(text))
 
     # -- ending -------------------------------------------------------------------------------------------------------
     def drain(self) -> None:
+        """Ask the members to end after their batches, and wait until each has begun to leave."""
         with self._changed:
             self._end_by(time.monotonic() + max(HANDOVER_S, self._host.grace_s, self.consumer.timeout / SECOND))
             self._changed.wait_for(lambda: all(slot.life is None or slot.is_leaving for slot in self._slots))
 
     def stop(self) -> None:
+        """Have `run` interrupt the members at once."""
         with self._changed:
             self._end_by(time.monotonic())
 
     def _end_by(self, moment: float) -> None:
-        self._is_draining, self._give_up_at = True, min(self._give_up_at, moment)
+        """Ask the members to leave, and start no more. `run` interrupts those that remain at `moment`."""
+        self._is_draining = True
+        self._give_up_at = min(self._give_up_at, moment)
         for slot in self._slots:
             if slot.life is not None:
                 slot.leave()
@@ -234,15 +296,17 @@ class ConsumerPart(Part):
 
     def _leave_for_interrupted(self) -> None:
         """Leave the group for the members that were killed before they could, as in a long call into C."""
-        client, keys = self._host.client, Keys(self.consumer.stream, self.consumer.group)
+        client = self._host.client
+        keys = Keys(self.consumer.stream, self.consumer.group)
         deadline = time.monotonic() + RELEASE_S
         for name in self._interrupted:
             steps.run(client.kv, admin.release_for(keys, name), deadline)
         steps.run(client.kv, admin.remove_dead_members(blame.Host.of(client), keys), deadline)
 
-    # -- telling ------------------------------------------------------------------------------------------------------
+    # -- reporting ----------------------------------------------------------------------------------------------------
     def report(self) -> ConsumerReport:
-        consumer, function = self.consumer, self._function
+        consumer = self.consumer
+        function = self._function
         with self._changed:
             return ConsumerReport(
                 stream=consumer.stream,
@@ -258,6 +322,7 @@ class ConsumerPart(Part):
             )
 
     def _problem(self, slot: _Slot) -> str:
+        """Return a sentence about the trouble in a slot, or an empty string if there is none."""
         if slot.problem:
             return slot.problem
         if slot.deaths >= DEATHS_MIN:

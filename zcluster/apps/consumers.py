@@ -61,7 +61,10 @@ def consumer(
         members: the number of processes. It cannot exceed `partitions`.
         timeout: the seconds, or the timedelta, after which a batch is interrupted and uses up an attempt.
         partitions, attempts, dead_letters, batch_size, ttl, backoff, backoff_max: see `Stream.group`.
-    Raises: InvalidInput, WrongType.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
     """
     pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
     options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses)

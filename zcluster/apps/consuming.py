@@ -78,7 +78,12 @@ class MemberLoop:
         self._tell(Note("leaving"))
 
     def run(self) -> None:
-        """Raises: Closed, if the client is closed; Interrupted."""
+        """Consume batches until the member is asked to leave.
+
+        Raises:
+            Closed: The client is closed.
+            Interrupted: The member was interrupted.
+        """
         keys = Keys(self._consumer.stream, self._consumer.group)
         while not self._leaving.is_set():
             try:
@@ -161,7 +166,7 @@ class MemberLoop:
 
     @contextmanager
     def _attempt(self, batch: BaseBatch[Any]) -> Iterator[None]:
-        """Report a batch and its outcome, and give the group the reason of a failure. Raises: only an interruption."""
+        """Report a batch and its outcome, and give the group the reason of a failure. Only an interruption escapes."""
         delivery, began, self._errors = batch._delivery, time.monotonic_ns(), 0
         place = f"offset {batch[0].offset} of partition {batch.partition}"
         self._tell(Note("began", place))

@@ -22,14 +22,22 @@ class Contents:
     Attributes:
         code: its job functions; None if it has none.
         declarations: its services and consumers, by the class or function that was decorated.
-    Raises: InvalidInput (it declares nothing), Conflict (two declarations have one name), WrongType.
+
+    Raises:
+        InvalidInput: It declares nothing.
+        Conflict: Two declarations have one name.
+        WrongType: A value has the wrong type.
     """
 
     def __init__(self, module: ModuleType, only: Mapping[Callable[..., object], Declaration] | None = None) -> None:
         """With `only`, take these declarations, and no jobs."""
         self.module = module
-        self.code = Code([module]) if only is None and definition.find_jobs(module) else None
-        self.declarations = find_declarations(module) if only is None else only
+        self.code: Code | None = None
+        if only is None:
+            if definition.find_jobs(module):
+                self.code = Code([module])
+            only = find_declarations(module)
+        self.declarations = only
         if self.code is None and not self.declarations:
             raise InvalidInput(
                 f"there is no job function, service or consumer in {vars(module).get('__file__') or module.__name__}; "
@@ -39,7 +47,9 @@ class Contents:
     @property
     def functions(self) -> Mapping[str, Function]:
         """The job functions by name, with those that call the hooks of `on_failure`."""
-        return {} if self.code is None else self.code.functions
+        if self.code is None:
+            return {}
+        return self.code.functions
 
     def job_names(self) -> tuple[str, ...]:
         return tuple(sorted(name for name in self.functions if not name.startswith(HOOK_PREFIX)))
@@ -48,13 +58,15 @@ class Contents:
         return tuple(sorted(one.name for one in self.declarations.values() if one.kind == kind))
 
     def warnings(self, others: Collection[Declared] = ()) -> Iterator[str]:
-        """Name what the import has declared, but nothing would run, because the module does not lead to it.
+        """Yield a warning for each schedule, service or consumer that is declared, but not reachable from the module.
 
         Args:
             others: the contents of the other deployed modules, which do run.
         """
         advice = f"to run it, import it in {self.module.__name__}"
-        running = {*self.functions, *(name for other in others for name in (*other.functions, *other.exclusive()))}
+        running = set(self.functions)
+        for other in others:
+            running.update(other.functions, other.exclusive())
         for name, function in sorted(definition.defined.items()):
             if name not in running and definition.required_spec(function).schedule is not None:
                 yield f"{name} has a schedule, but is not among the jobs; {advice}"
@@ -63,7 +75,11 @@ class Contents:
                 yield f"The {kind} {name} is not deployed; {advice}"
 
     def require_complete(self) -> None:
-        """Raises: InvalidInput, if the module itself has declared a service or consumer that it does not lead to."""
+        """Check that each service and consumer that the module itself declares is among the contents.
+
+        Raises:
+            InvalidInput: No global variable holds one of them.
+        """
         for (kind, name), target in self._missed().items():
             if target.__module__ == self.module.__name__:
                 raise InvalidInput(
@@ -72,18 +88,28 @@ class Contents:
                 )
 
     def _missed(self) -> dict[tuple[Kind, str], Callable[..., object]]:
+        """Return the services and consumers that this process has declared, but that are not among the contents."""
         found = {(one.kind, one.name) for one in self.declarations.values()}
-        every = {(one.kind, one.name): target for target in parts.declared if (one := parts.declaration_of(target))}
+        every: dict[tuple[Kind, str], Callable[..., object]] = {}
+        for target in parts.declared:
+            declaration = parts.declaration_of(target)
+            if declaration:
+                every[declaration.kind, declaration.name] = target
         return {key: every[key] for key in sorted(every.keys() - found)}
 
 
 def find_declarations(module: ModuleType) -> dict[Callable[..., object], Declaration]:
-    """Return the services and consumers of a module; see `Contents`. Raises: Conflict."""
+    """Return the services and consumers of a module; see `Contents`.
+
+    Raises:
+        Conflict: The request conflicts with the current state.
+    """
     targets: dict[tuple[Kind, str], Any] = {}
     declarations = {}
     target: Any
     for target in definition.attributes(module, parts.declared):
-        if (declaration := parts.declaration_of(target)) is None:
+        declaration = parts.declaration_of(target)
+        if declaration is None:
             continue
         other = targets.setdefault((declaration.kind, declaration.name), target)
         if other is not target:

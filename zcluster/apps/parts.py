@@ -67,7 +67,9 @@ class Part(ABC):
     def prepare(self) -> None:
         """Show that the part can run, and take no work yet. The program may be killed at any point of this.
 
-        Raises: Error, which fails the deploy. If it or its cause is a `NotReady`, that traceback is shown.
+        Raises:
+            Error: The part cannot run, so the deploy fails. If the error or its cause is a `NotReady`, that traceback
+                is shown.
         """
 
     @abstractmethod
@@ -105,11 +107,19 @@ class Declaration(ABC):
 
     @abstractmethod
     def part(self, target: Callable[..., object], host: Host) -> Part:
-        """Return the part that runs the decorated class or function. Raises: NotSupported."""
+        """Return the part that runs the decorated class or function.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
 
 
 def declare(target: T, declaration: Declaration) -> T:
-    """Attach a declaration to a class or function, and return that. Raises: InvalidInput, if it has one already."""
+    """Attach a declaration to a class or function, and return that.
+
+    Raises:
+        InvalidInput: If it has one already.
+    """
     if (earlier := declaration_of(target)) is not None and target in declared:
         raise InvalidInput(
             f"{target.__name__} is already the {earlier.kind} {earlier.name!r}; "
