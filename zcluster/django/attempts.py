@@ -112,7 +112,11 @@ class Attempt:
         task_started.send_robust(self._sender, task_result=self.result)
 
     def storable(self, value: object) -> Any:
-        """Return a task's value as it will be stored. Raises: whatever would make the job fail after `succeed`."""
+        """Return a task's value as it will be stored.
+
+        Raises:
+            Exception: Whatever would make the job fail after `succeed`.
+        """
         value, subject = as_json(value), f"the result of {self._spec.name}"
         try:
             data = PLAIN.encode(value, subject)
@@ -128,7 +132,7 @@ class Attempt:
         self._finish(announce=self._journal.ending is None and not interrupt.requested)
 
     def fail(self, error: BaseException) -> None:
-        """Call this inside the exception's handler, because Django logs `sys.exc_info()`."""
+        """Report a failed attempt. Call this while handling the exception, because Django logs `sys.exc_info()`."""
         if self._journal.ending is not None or interrupt.requested:  # a workflow waits, or it is stopped
             self._finish(announce=False)
             return

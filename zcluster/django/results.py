@@ -33,8 +33,11 @@ _STATUSES: Final = {
 
 
 def job_name(task: Task) -> str:
+    """Return the name of the job function that runs a task."""
     spec = spec_of(task.func)
-    return spec.name if spec is not None else f"{module_name(task.func.__module__)}:{task.func.__qualname__}"
+    if spec is not None:
+        return spec.name
+    return f"{module_name(task.func.__module__)}:{task.func.__qualname__}"
 
 
 def metadata_of(task: Task) -> dict[str, Any]:
@@ -58,25 +61,31 @@ def as_enqueued(task: Task, queue: str, metadata: Mapping[str, Any]) -> Task:
 
 
 def enqueued_at(metadata: Mapping[str, Any], created_at: float) -> datetime | None:
-    """Prefer the time in the metadata, which `enqueue` knows without reading the job back."""
-    return time_of(metadata.get("enqueued_at", created_at) if PATH in metadata else created_at)
+    """Return when a task was enqueued. The metadata's time is preferred, since `enqueue` has reported that one."""
+    if PATH not in metadata:
+        return time_of(created_at)
+    return time_of(metadata.get("enqueued_at", created_at))
 
 
 def time_of(seconds: float | None) -> datetime | None:
     """Convert seconds since 1970 to a time of the kind that `timezone.now` returns."""
-    return None if seconds is None else datetime.fromtimestamp(seconds, UTC if settings.USE_TZ else None)
+    if seconds is None:
+        return None
+    zone = UTC if settings.USE_TZ else None
+    return datetime.fromtimestamp(seconds, zone)
 
 
 def as_json(value: object) -> Any:
     """Return a value as it comes back from JSON, in which a member of `TextChoices` is a plain string.
 
-    Raises: TypeError, ValueError.
+    Raises:
+        TypeError, ValueError: The value has no form in JSON.
     """
     return json.loads(json.dumps(normalize_json(value)))
 
 
 def worker_ids(attempts: int) -> list[str]:
-    """Django counts attempts by this list. A job does not keep the workers that ran it."""
+    """Return a placeholder for each attempt. Django counts attempts by this list, and a job keeps no workers."""
     return ["zcluster"] * attempts
 
 
@@ -116,9 +125,10 @@ def result_of(task: Task, info: JobInfo) -> TaskResult:
 
 
 def _errors(info: JobInfo) -> list[TaskError]:
-    """A job keeps the traceback of its last error only, and forgets it once it is done."""
-    raised = [one for one in info.attempts if one.error_type]
-    earlier = raised[:-1] if info.error_type and raised and raised[-1].error == info.error else raised
+    """Return a job's errors for Django. A job keeps the traceback of its last error only, until it is done."""
+    earlier = [one for one in info.attempts if one.error_type]
+    if info.error_type and earlier and earlier[-1].error == info.error:
+        earlier.pop()  # the last error is added below, with its traceback
     errors = [TaskError(exception_class_path=one.error_type, traceback=f"{one.error}\n") for one in earlier]
     if info.error_type:
         errors.append(TaskError(exception_class_path=info.error_type, traceback=info.traceback or info.error))

@@ -32,29 +32,37 @@ def serve_tasks(module: str) -> None:
     The tasks are those that are imported by then, by the URL configuration, or by a `tasks` module or package of an
     installed app. The job runner serves the `QUEUES` of every `JobsBackend`.
 
-    Raises: ImproperlyConfigured, if `TASKS` has no `JobsBackend` or its settings are wrong.
+    Raises:
+        ImproperlyConfigured: `TASKS` has no `JobsBackend`, or its settings are wrong.
     """
     if not apps.ready:
         django.setup()
     backends = [backend for backend in task_backends.all() if isinstance(backend, JobsBackend)]
     if not backends:
         raise ImproperlyConfigured('no backend in the setting TASKS has "BACKEND": "zcluster.django.JobsBackend"')
-    if problems := [problem.msg for backend in backends for problem in backend.check()]:
+    problems: list[str] = []
+    for backend in backends:
+        problems.extend(problem.msg for problem in backend.check())
+    if problems:
         raise ImproperlyConfigured(" ".join(problems))
     _import_tasks()
     on_failure(task_finished)
-    queues = sorted({queue for backend in backends for queue in backend.queues})
-    vars(sys.modules[module]).update({JOBS_HOOK: job_functions, QUEUES_ATTRIBUTE: queues})
+    queues: set[str] = set()
+    for backend in backends:
+        queues.update(backend.queues)
+    vars(sys.modules[module]).update({JOBS_HOOK: job_functions, QUEUES_ATTRIBUTE: sorted(queues)})
 
 
 def _import_tasks() -> None:
+    """Import the `tasks` modules of the installed apps, without their tests, and the URL configuration."""
     for app in apps.get_app_configs():
         if module_has_submodule(app.module, "tasks"):
             tasks = import_module(f"{app.name}.tasks")
             for each in pkgutil.walk_packages(getattr(tasks, "__path__", []), f"{tasks.__name__}."):
                 if not any(part.startswith(("test_", "__")) or part == "tests" for part in each.name.split(".")):
                     import_module(each.name)
-    if urls := getattr(settings, "ROOT_URLCONF", None):
+    urls = getattr(settings, "ROOT_URLCONF", None)
+    if urls:
         import_module(urls)
 
 
@@ -80,7 +88,10 @@ def _imported_tasks() -> dict[str, Task]:
 
 def task_finished(info: JobInfo) -> None:
     """Send Django's signal for a failed task whose own process could not. This name appears in listings of jobs."""
-    if info.error_type in STOPS and (task := _imported_tasks().get(info.function)) is not None:
+    if info.error_type not in STOPS:
+        return
+    task = _imported_tasks().get(info.function)
+    if task is not None:
         announce_stop(task, info)
 
 
