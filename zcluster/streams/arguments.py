@@ -40,7 +40,10 @@ def checked_number(number: object, what: str, least: int = 0) -> int:
 
 
 def checked_expect(expect: object) -> int | None:
-    return None if expect is None else checked_number(expect, "expect")
+    """Check the offset at which an append expects the stream to end, if one is given."""
+    if expect is None:
+        return None
+    return checked_number(expect, "expect")
 
 
 def checked_seconds(seconds: object, what: str) -> float:
@@ -58,7 +61,9 @@ def checked_start(start: object) -> int | datetime | None:
         return None
     if isinstance(start, datetime):
         try:
-            return start if start.utcoffset() is not None else start.astimezone()
+            if start.utcoffset() is None:
+                return start.astimezone()
+            return start
         except (ValueError, OverflowError, OSError):
             raise InvalidInput(f"start: {start} cannot be read as local time; give it a time zone") from None
     if isinstance(start, bool) or not isinstance(start, int):
@@ -75,6 +80,7 @@ def checked_transaction(transaction: object) -> Operations:
 def checked_retention(
     max_age: float | EllipsisType | None, max_bytes: int | EllipsisType | None, until_consumed: bool | EllipsisType
 ) -> RetentionChange:
+    """Check the arguments that change a stream's retention. `...` leaves a setting alone, and None lifts a limit."""
     change = RetentionChange()
     if max_age is not ...:
         change["max_age"] = None if max_age is None else checked_seconds(max_age, "max_age")
@@ -91,7 +97,9 @@ def checked_retention(
 
 def checked_record(key: object, value: object, backend: StreamBackend) -> NewRecords:
     plain_key, plain_value = _checked_pair(key, value, backend)
-    return NewRecords(None if plain_key is None else [plain_key], [plain_value])
+    if plain_key is None:
+        return NewRecords(None, [plain_value])
+    return NewRecords([plain_key], [plain_value])
 
 
 def checked_records(records: Iterable[Item], backend: StreamBackend) -> NewRecords:
@@ -102,17 +110,21 @@ def checked_records(records: Iterable[Item], backend: StreamBackend) -> NewRecor
     if isinstance(records, str | bytes | bytearray | Mapping) or not isinstance(records, Iterable):
         raise WrongType(f"append_all takes a list of values or of (key, value) pairs, not {type(records).__name__}")
     bytes_max = backend.record_bytes_max
-    if isinstance(records, list | tuple) and (plain := _plain_batch(records, bytes_max)) is not None:
-        return plain
+    if isinstance(records, list | tuple):
+        plain = _plain_batch(records, bytes_max)
+        if plain is not None:
+            return plain
     keys: list[str | None] = []
     values: list[bytes] = []
     size_bytes = 0
     for item in records:
         if type(item) is bytes and len(item) <= bytes_max:
-            key, value = None, item
+            key = None
+            value = item
+        elif isinstance(item, tuple) and len(item) == 2:
+            key, value = _checked_pair(item[0], item[1], backend)
         else:
-            key, value = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
-            key, value = _checked_pair(key, value, backend)
+            key, value = _checked_pair(None, item, backend)
         size_bytes += VALUE_HEADER_BYTES + len(value) + len(key or "")
         if size_bytes > PAYLOAD_BYTES_MAX and values:
             raise TooLarge(
@@ -121,7 +133,9 @@ def checked_records(records: Iterable[Item], backend: StreamBackend) -> NewRecor
             )
         keys.append(key)
         values.append(value)
-    return NewRecords(None if keys.count(None) == len(keys) else keys, values)
+    if keys.count(None) == len(keys):
+        return NewRecords(None, values)
+    return NewRecords(keys, values)
 
 
 def _plain_batch(items: Sequence[Any], bytes_max: int) -> NewRecords | None:
@@ -138,6 +152,7 @@ def _plain_batch(items: Sequence[Any], bytes_max: int) -> NewRecords | None:
 
 
 def _are_plain(keys: list[Any], values: list[Any], bytes_max: int) -> bool:
+    """Return whether all keys are ASCII strings, all values are bytes, and no record can exceed `bytes_max`."""
     if set(map(type, keys)) != {str} or set(map(type, values)) != {bytes} or not all(map(str.isascii, keys)):
         return False
     return max(map(len, keys)) + max(map(len, values)) <= bytes_max
@@ -146,8 +161,11 @@ def _are_plain(keys: list[Any], values: list[Any], bytes_max: int) -> bool:
 def _checked_pair(key: object, value: object, backend: StreamBackend) -> tuple[str | None, bytes]:
     if not isinstance(value, bytes):
         raise WrongType(f"a record's value must be bytes, not {type(value).__name__}")
-    plain_key = None if key is None else text(key, "a record's key")
-    size_bytes = len(value) + (len(plain_key.encode()) if plain_key else 0)
+    plain_key = None
+    size_bytes = len(value)
+    if key is not None:
+        plain_key = text(key, "a record's key")
+        size_bytes += len(plain_key.encode())
     if size_bytes > backend.record_bytes_max:
         backend.check_record_size(size_bytes)
     return plain_key, bytes(value)

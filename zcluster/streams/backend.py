@@ -41,7 +41,11 @@ class StreamBackend(ABC):
     refusals = 0
 
     def check_record_size(self, size_bytes: int) -> None:
-        """Judge a record above `record_bytes_max`, which may have been raised since. Raises: TooLarge."""
+        """Judge a record above `record_bytes_max`, which may have been raised since.
+
+        Raises:
+            TooLarge: A size limit is exceeded.
+        """
         if size_bytes > self.record_bytes_max:
             raise TooLarge(self._too_large_text(size_bytes))
 
@@ -77,14 +81,18 @@ class StreamBackend(ABC):
             wait: The longest time to wait for a record, in addition to `timeout`. An empty page may come earlier. If
                 this is 0, the page's `end` covers every append that was acknowledged before the call.
 
-        Raises: Compacted, made by `records.compacted`.
+        Raises:
+            Compacted: The stream lacks the start. `records.compacted` makes this error.
         """
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
         """Call `receiver.receive(None)` once a fetch at this offset may return a record or fail. Does not wait.
 
         The call may come from any thread, and also without a reason. The receiver is held weakly, so dropping it ends
-        the wait. Return False if this backend has no such notices. Raises: Closed.
+        the wait. Return False if this backend has no such notices.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
         """
         return False
 
@@ -104,7 +112,9 @@ class StreamBackend(ABC):
     def trim(self, name: str, before: int, stream_id: int, timeout: float) -> Steps[int]:
         """Remove the records below an offset, and return the stream's first offset.
 
-        Raises: InvalidInput (`before` is beyond the end), Conflict (`stream_id` is neither NO_STREAM nor the stream's).
+        Raises:
+            InvalidInput: `before` is beyond the end.
+            Conflict: `stream_id` is neither NO_STREAM nor the stream's.
         """
 
     @abstractmethod
@@ -116,7 +126,8 @@ class StreamBackend(ABC):
     ) -> Steps[tuple[int, list[bytes]]]:
         """Append one value, for a caller that has read the records below `known` and needs those up to its own.
 
-        Returns: Its offset, and the values from `known` up to it if the backend can supply all without another request.
+        Returns:
+            Its offset, and the values from `known` up to it if the backend can supply all without another request.
         """
         return (yield from self.append(name, NewRecords(None, [value]), None, timeout, stream_id)).start, []
 

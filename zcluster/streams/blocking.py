@@ -148,7 +148,8 @@ class Stream(BaseStream):
     def trim(self, before: int, *, timeout: float = 10) -> int:
         """Remove the records below an offset, whether or not they were consumed. Return the stream's first offset.
 
-        Raises: InvalidInput, if `before` lies beyond the end.
+        Raises:
+            InvalidInput: If `before` lies beyond the end.
         """
         return run(None, self._trim(before, timeout))
 

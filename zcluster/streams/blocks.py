@@ -112,7 +112,11 @@ class Blocks:
         self.size_bytes += stored_size(payload)
 
     def extend(self, index: bytes, payloads: list[bytes]) -> None:
-        """Add the blocks that `slice` has returned. Raises: ValueError."""
+        """Add the blocks that `slice` has returned.
+
+        Raises:
+            ValueError: The index does not match the payloads.
+        """
         if len(index) != ENTRY.size * len(payloads):
             raise ValueError("an index does not match its blocks")
         self.index.data += index

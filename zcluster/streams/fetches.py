@@ -80,7 +80,7 @@ class Fetches(LeaderDuty[Streams]):
         return {"stream_readers": self._parked_count}
 
     def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
-        """See LeaderDuty.take."""
+        """Accept a FETCH request. Return its reply, or None if the reply comes later. See `LeaderDuty.take`."""
         replica.check_leader()
         if replica.version < VERSION:
             raise InvalidInput(f"streams need cluster version {VERSION}")
@@ -91,7 +91,9 @@ class Fetches(LeaderDuty[Streams]):
         if fetch.wait_ms and self._parked_count >= self._parked_max:
             text = f"{self._parked_count} readers are waiting for records, as many as the setting watchers_max"
             raise Busy(text + how_to_raise("watchers_max", LIMITS_SINCE))
-        until = -(-(now + fetch.wait_ms * MS) // EXPIRY_STEP) * EXPIRY_STEP if fetch.wait_ms else 0
+        until = 0
+        if fetch.wait_ms:
+            until = -(-(now + fetch.wait_ms * MS) // EXPIRY_STEP) * EXPIRY_STEP  # rounded up
         request = Waiting(waiter, fetch, until)
         if fetch.wait_ms and fetch.stream_id and not _is_gone(self._stream(fetch.name).head, fetch):
             return self._answer(replica, request)
@@ -107,7 +109,8 @@ class Fetches(LeaderDuty[Streams]):
         if not self._parked:
             return None
         if replica.now >= self._expire_at:
-            names, self._expire_at = list(self._parked), NEVER
+            names = list(self._parked)
+            self._expire_at = NEVER
         elif self._change_count != self.service.change_count:
             names = [name for name, readers in self._parked.items() if readers.position != self._position(name)]
         else:
@@ -123,16 +126,25 @@ class Fetches(LeaderDuty[Streams]):
         return Work(replies=replies)
 
     def step_down(self) -> Sequence[Waiter]:
-        waiters = [request.waiter for readers in self._parked.values() for request in readers.requests]
-        self._parked, self._parked_count, self._expire_at = {}, 0, NEVER
+        """Forget the parked requests, because this node no longer leads, and return their waiters."""
+        waiters: list[Waiter] = []
+        for readers in self._parked.values():
+            waiters.extend(request.waiter for request in readers.requests)
+        self._parked = {}
+        self._parked_count = 0
+        self._expire_at = NEVER
         return waiters
 
     def _stream(self, name: str) -> StreamState:
+        """Return the state of a stream. One that does not exist counts as empty."""
         return self.service.streams.get(name) or StreamState(Head(name, NO_STREAM))
 
     def _position(self, name: str) -> tuple[int, int]:
+        """Return a stream's id and end. Its parked readers have news only if one of these changes."""
         stream = self.service.streams.get(name)
-        return (stream.head.id, stream.head.end) if stream else (NO_STREAM, 0)
+        if stream is None:
+            return NO_STREAM, 0
+        return stream.head.id, stream.head.end
 
     def _answer_all(self, replica: ReplicaView, requests: list[Waiting], *, unchanged: bool) -> list[Reply]:
         """Answer one stream's parked requests, or park them again. Equal requests share one encoded answer."""
@@ -143,7 +155,10 @@ class Fetches(LeaderDuty[Streams]):
                 self._park(request)
             elif request.fetch in bodies:
                 replies.append(self._refusal(request.waiter) or self._result(request.waiter, bodies[request.fetch]))
-            elif reply := self._answer(replica, request):
+            else:
+                reply = self._answer(replica, request)
+                if reply is None:
+                    continue
                 if reply.kind == wire.RESULT:
                     bodies[request.fetch] = reply.body
                 replies.append(reply)
@@ -151,7 +166,8 @@ class Fetches(LeaderDuty[Streams]):
 
     def _answer(self, replica: ReplicaView, request: Waiting) -> Reply | None:
         """Return the reply, or None if the request is parked or a file is being read for it."""
-        waiter, fetch, until = request.waiter, request.fetch, request.until
+        waiter = request.waiter
+        fetch = request.fetch
         stream = self._stream(fetch.name)
         head = stream.head
         if _is_gone(head, fetch):
@@ -165,16 +181,26 @@ class Fetches(LeaderDuty[Streams]):
             remedy = f"give up its records by trimming stream {head.name!r} before offset {segment.end}"
             replica.read_file(waiter, segment.file, partial(_read_segment, frozen, fetch, segment), remedy)
             return None
-        if fetch.offset != head.end and (refusal := self._refusal(waiter)):
-            return refusal
+        if fetch.offset != head.end:
+            refusal = self._refusal(waiter)
+            if refusal is not None:
+                return refusal
         page = _page(head, fetch, stream.tail)
-        if page.start == head.end and fetch.wait_ms and replica.now < until and replica.leading_term is not None:
+        if (
+            page.start == head.end
+            and fetch.wait_ms
+            and replica.now < request.until
+            and replica.leading_term is not None
+        ):
             self._park(request)
             return None
         return self._result(waiter, wire.encode(page))
 
     def _refusal(self, waiter: Waiter) -> Reply | None:
-        return Reply(waiter, wire.BUSY, _CROWDED) if self._sent_bytes >= TURN_BYTES_MAX else None
+        """Return a reply that tells the reader to ask again, if this turn has sent TURN_BYTES_MAX already."""
+        if self._sent_bytes >= TURN_BYTES_MAX:
+            return Reply(waiter, wire.BUSY, _CROWDED)
+        return None
 
     def _result(self, waiter: Waiter, body: bytes) -> Reply:
         self._sent_bytes += len(body)
@@ -200,12 +226,16 @@ def _page(head: Head, fetch: Fetch, blocks: Blocks | SegmentFile) -> Fetched:
     """Answer from the blocks in which the fetch starts."""
     if fetch.offset is None and fetch.time_ms is not None:
         number = blocks.index.since(fetch.time_ms)
-        start = blocks.index[number].offset if number < len(blocks.index) else head.end
+        start = head.end
+        if number < len(blocks.index):
+            start = blocks.index[number].offset
         if start < head.first:  # a trim has ended within this block or its span
             return Fetched(head.id, head.first, head.end, None)
     else:
         start = head.first if fetch.offset is None else fetch.offset
-        number = len(blocks.index) if start == head.end else blocks.index.holding(start)
+        number = len(blocks.index)
+        if start != head.end:
+            number = blocks.index.holding(start)
     return Fetched(head.id, head.first, head.end, start, *blocks.slice(number, PAGE_BYTES))
 
 

@@ -1,4 +1,4 @@
-"""The parts of a stream's handle and of its reader that threads and event loops share, as recipes."""
+"""The parts of a stream's handle and of its reader that threads and event loops share, as `coordination.steps`."""
 
 from __future__ import annotations
 
@@ -88,7 +88,8 @@ class BaseStream:
         return backend.append_all_in(checked_transaction(transaction), self.name, checked, checked_expect(expect))
 
     def _fetch(self, start: int | datetime | None, stream_id: int, wait: float, timeout: float) -> Steps[Page]:
-        stream_id, wait = checked_number(stream_id, "stream_id"), checked_seconds(wait, "wait")
+        stream_id = checked_number(stream_id, "stream_id")
+        wait = checked_seconds(wait, "wait")
         return self.backend.fetch(self.name, checked_start(start), stream_id, wait, timeout)
 
     def _trim(self, before: int, timeout: float) -> Steps[int]:
@@ -118,7 +119,9 @@ class BaseReader:
         """The offset of the next record. None while it is not known, if the reader did not start at an offset."""
         if self._records:
             return self._records[0].offset
-        return self._start if isinstance(self._start, int) else None
+        if isinstance(self._start, int):
+            return self._start
+        return None
 
     def close(self) -> None:
         """End the iteration. Any thread may call this; one that waits for a record stops within two seconds."""
@@ -131,8 +134,14 @@ class BaseReader:
         self.close()
 
     def _advance(self, timeout: float | None) -> Steps[Record | None]:
-        """Return the next record, or None at the end. Raises: Timeout, after `timeout` seconds."""
-        deadline = math.inf if timeout is None else time.monotonic() + checked_seconds(timeout, "timeout")
+        """Return the next record, or None at the end.
+
+        Raises:
+            Timeout: `timeout` seconds have passed.
+        """
+        deadline = math.inf
+        if timeout is not None:
+            deadline = time.monotonic() + checked_seconds(timeout, "timeout")
         while not self._records and not self._is_done():
             remaining = max(0.0, deadline - time.monotonic())
             try:
@@ -143,14 +152,21 @@ class BaseReader:
                 yield Sleep(min(POLL_S, remaining))
             if not self._records and not self._is_done() and time.monotonic() >= deadline:
                 raise Timeout(f"stream {self._stream.name!r} got no further record within {timeout:g} s")
-        return self._records.popleft() if self._records and not self._closed else None
+        if self._closed or not self._records:
+            return None
+        return self._records.popleft()
 
     def _is_done(self) -> bool:
         return self._closed or (not self._follow and self._end is not None and self._start == self._end)
 
     def _fetch(self, remaining: float) -> Steps[None]:
-        wait = 0.0 if self._end is None else min(WAIT_S, remaining)
-        timeout = min(self._timeout, max(1.0, remaining - wait), WAIT_S if self._follow else math.inf)
+        """Fetch the next page into the buffer, waiting at most `remaining` seconds for a record."""
+        wait = 0.0  # the first fetch does not wait, so that it learns the stream's end
+        if self._end is not None:
+            wait = min(WAIT_S, remaining)
+        timeout = min(self._timeout, max(1.0, remaining - wait))
+        if self._follow:
+            timeout = min(timeout, WAIT_S)
         stream = self._stream
         try:
             page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
@@ -159,15 +175,23 @@ class BaseReader:
             raise
         yield from self._check_cluster(timeout)
         self._cluster_id = stream.backend.cluster_id()
-        end = page.end if self._end is None else self._end
-        records = page.records if self._follow else page.records[: end - page.start]
-        if records or not (self._follow and isinstance(self._start, datetime)):  # else the time may lie ahead
+        end = self._end
+        if end is None:
+            end = page.end
+        records = page.records
+        if not self._follow:
+            records = records[: end - page.start]
+        waits_for_time = self._follow and isinstance(self._start, datetime)  # that time may still lie ahead
+        if records or not waits_for_time:
+            # One statement, so that an interruption cannot come between the records and the position behind them.
             self._records, self._start = deque(records), page.start + len(records)
-        self._stream_id, self._end = page.stream_id, end
+        self._stream_id = page.stream_id
+        self._end = end
 
     def _check_cluster(self, timeout: float) -> Steps[None]:
         """Raise Compacted in a restored or new cluster, where the same id and offsets may stand for other records."""
-        backend, name = self._stream.backend, self._stream.name
+        backend = self._stream.backend
+        name = self._stream.name
         if self._cluster_id is not None and self._cluster_id != backend.cluster_id():
             info = yield from backend.info(name, timeout)
             raise Compacted(

@@ -53,7 +53,11 @@ def write_sections(totals: Totals, streams: Iterable[StreamState]) -> Iterator[S
 
 
 def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState]]:
-    """Rebuild what `write_sections` was given. Raises: ValueError."""
+    """Rebuild the totals and streams that `write_sections` was given.
+
+    Raises:
+        ValueError: The sections are malformed or incomplete.
+    """
     totals = Totals()
     streams: list[StreamState] = []
     for kind, content in sections:
@@ -77,7 +81,11 @@ def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState
 
 
 def _check_whole(stream: StreamState) -> None:
-    """Check that the segments and the tail meet, and reach the stream's end. Raises: ValueError."""
+    """Check that the segments and the tail meet, and reach the stream's end.
+
+    Raises:
+        ValueError: The stream lacks some of its records.
+    """
     head, tail = stream.head, stream.tail
     tail_start, end = (tail.index[0].offset, tail.index[len(tail) - 1].end) if tail else (head.end, head.end)
     is_joined = stream.segments[-1].end == tail_start if stream.segments else tail_start <= head.first
@@ -86,5 +94,9 @@ def _check_whole(stream: StreamState) -> None:
 
 
 def checked(content: Any, kind: type[T]) -> T:
-    """Convert decoded MessagePack to a type, checking it. Raises: msgspec.ValidationError, which is a ValueError."""
+    """Convert decoded MessagePack to a type, checking it.
+
+    Raises:
+        msgspec.ValidationError: The content does not fit the type. This is a ValueError.
+    """
     return msgspec.convert(content, kind, builtin_types=(bytes,))

@@ -92,11 +92,13 @@ class StreamState:
     @property
     def size_bytes(self) -> int:
         """The size of the blocks and spans that have not been removed. The first file may hold further ones."""
-        spans = self.segments[0].spans if self.segments else ()
-        removed_bytes = sum(span.size_bytes for span in spans if span.end <= self.head.first)
+        removed_bytes = 0
+        if self.segments:
+            removed_bytes = sum(span.size_bytes for span in self.segments[0].spans if span.end <= self.head.first)
         return self.sealed_bytes - removed_bytes + self.tail.size_bytes
 
     def description(self) -> list[Any]:
+        """Return the stream's name, id, offsets, size and retention, as a list for a reply."""
         head = self.head
         retention = head.max_age_ms, head.max_bytes, head.until_consumed
         return [head.name, head.id, head.first, head.end, self.size_bytes, *retention]
@@ -104,22 +106,31 @@ class StreamState:
     def copy(self) -> StreamState:
         """Return a stream that later changes do not affect. Payloads and rows are shared."""
         stream = StreamState(msgspec.structs.replace(self.head))
-        stream.segments, stream.sealed_bytes = self.segments.copy(), self.sealed_bytes
-        stream.tail, stream.holds = self.tail.copy(), self.holds.copy()
+        stream.segments = self.segments.copy()
+        stream.sealed_bytes = self.sealed_bytes
+        stream.tail = self.tail.copy()
+        stream.holds = self.holds.copy()
         return stream
 
     # -- finding records: None means the tail -------------------------------------------------------------------------
     def segment_holding(self, offset: int) -> Segment | None:
+        """Return the segment that holds this offset, or None if the offset lies behind all segments."""
         number = bisect_right(self.segments, offset, key=attrgetter("end"))
-        return self.segments[number] if number < len(self.segments) else None
+        if number < len(self.segments):
+            return self.segments[number]
+        return None
 
     def segment_since(self, time_ms: int) -> Segment | None:
+        """Return the first segment with a block of this time or later, or None if all segments are older."""
         number = bisect_left(self.segments, time_ms, key=attrgetter("time_ms"))
-        return self.segments[number] if number < len(self.segments) else None
+        if number < len(self.segments):
+            return self.segments[number]
+        return None
 
     def last_blocks(self, offset: int, count_max: int, bytes_max: int) -> tuple[bytes, list[bytes]] | None:
         """Return the blocks from `offset` on, if they are in the tail, within the bounds, and of one record each."""
-        tail, count = self.tail, self.head.end - offset
+        tail = self.tail
+        count = self.head.end - offset
         if offset < self.head.first or not 0 < count <= min(count_max, len(tail)):
             return None
         start = len(tail) - count
@@ -134,7 +145,8 @@ class StreamState:
 
     def seal(self, files: FileSet, full_bytes: int) -> None:
         """Turn the tail, which must not be empty, into a stream segment. A full one would have `full_bytes`."""
-        tail, self.tail = self.tail, Blocks()
+        tail = self.tail
+        self.tail = Blocks()
         file = files.create(f"stream-{self.head.id}-{tail.index[0].offset}", tail.file_parts())
         self.add_segment(Segment(file, len(tail), _spans_of(tail, full_bytes, self.head.max_age_ms)))
 
@@ -152,9 +164,11 @@ class StreamState:
         if self.segments:
             times_ms = [span.time_ms for span in self.segments[0].spans if span.end <= before]
             head.trimmed_ms = max([head.trimmed_ms, *times_ms])
-        elif count := self.tail.index.holding(before):
-            head.trimmed_ms = self.tail.index[count - 1].time_ms
-            self.tail.remove(0, count)
+        else:
+            block_count = self.tail.index.holding(before)  # the blocks that lie wholly below `before`
+            if block_count:
+                head.trimmed_ms = self.tail.index[block_count - 1].time_ms
+                self.tail.remove(0, block_count)
 
     # -- retention ----------------------------------------------------------------------------------------------------
     def first_to_keep(self, now_ms: int) -> int:
@@ -163,16 +177,24 @@ class StreamState:
         `max_bytes` never removes the newest block or span, so that an append that exceeds it can still be read.
         """
         head = self.head
-        consumed = self._consumed() if head.until_consumed else head.end
-        if not head.max_age_ms and not head.max_bytes:
-            return consumed if head.until_consumed else head.first
-        excess_bytes = self.size_bytes - head.max_bytes if head.max_bytes else 0
+        has_limit = head.max_age_ms or head.max_bytes
+        if not has_limit and not head.until_consumed:
+            return head.first
+        consumed = head.end
+        if head.until_consumed:
+            consumed = self._consumed()
+        if not has_limit:
+            return consumed
+        excess_bytes = 0
+        if head.max_bytes:
+            excess_bytes = self.size_bytes - head.max_bytes
         first = head.first
         for span in self._spans():
             is_old = 0 < head.max_age_ms <= now_ms - span.time_ms
             if span.end > consumed or not (is_old or (excess_bytes > 0 and span.end < head.end)):
                 break
-            first, excess_bytes = span.end, excess_bytes - span.size_bytes
+            first = span.end
+            excess_bytes -= span.size_bytes
         return first
 
     def _consumed(self) -> int:
@@ -194,11 +216,15 @@ def _spans_of(blocks: Blocks, full_bytes: int, max_age_ms: int) -> tuple[Span, .
 
     Many busy streams seal small segments. These get few spans, so that the rows stay small beside the records.
     """
-    index, count = blocks.index, len(blocks)
+    index = blocks.index
+    count = len(blocks)
     positions = [0, *accumulate(map(len, blocks.payloads))]
-    first_ms, duration_ms = index[0].time_ms, index[count - 1].time_ms - index[0].time_ms
+    first_ms = index[0].time_ms
+    duration_ms = index[count - 1].time_ms - first_ms
     size_parts = _parts(blocks.size_bytes, full_bytes)
-    time_parts = _parts(duration_ms, max_age_ms) if max_age_ms else size_parts
+    time_parts = size_parts
+    if max_age_ms:
+        time_parts = _parts(duration_ms, max_age_ms)
     cuts = {0, count}
     cuts.update(bisect_left(positions, positions[-1] * step // size_parts) for step in range(1, size_parts))
     cuts.update(index.since(first_ms + duration_ms * step // time_parts + 1) for step in range(1, time_parts))

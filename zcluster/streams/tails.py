@@ -83,7 +83,11 @@ class TailRequest(StandingRequest):
 
 
 def wait_at(session: ClientSession, tail: Tail, receiver: Receiver, now: Nanoseconds) -> None:
-    """See `StreamBackend.notify_of_record`. Raises: Closed."""
+    """See `StreamBackend.notify_of_record`.
+
+    Raises:
+        Closed: The object, or its client, has been closed.
+    """
     session.check_open()
     waits = session.standing.source(TailWaits)
     if tail not in waits.receivers:

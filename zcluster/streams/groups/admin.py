@@ -51,7 +51,8 @@ def read_state(keys: Keys) -> Steps[GroupState]:
 def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> Steps[GroupState]:
     """Create the stream and the group if needed, and give the group this number of partitions.
 
-    Raises: Conflict, if the number differs and the group has members.
+    Raises:
+        Conflict: If the number differs and the group has members.
     """
     while True:
         state = yield from read_state(keys)
@@ -158,7 +159,8 @@ def release_for(keys: Keys, consumer: str) -> Steps[None]:
 def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int | None) -> Steps[int]:
     """Move all partitions to one offset, and return it. A missing group is created with `partitions`.
 
-    Raises: Compacted, if the stream does not have that offset.
+    Raises:
+        Compacted: If the stream does not have that offset.
     """
     while True:
         state = yield from read_state(keys)
@@ -221,7 +223,11 @@ def _move_to_start(backend: StreamBackend, state: GroupState, first: int, lost: 
 
 
 def delete(backend: StreamBackend, keys: Keys) -> Steps[bool]:
-    """Delete a group, and return whether it existed. Raises: Conflict, if it has members."""
+    """Delete a group, and return whether it existed.
+
+    Raises:
+        Conflict: If it has members.
+    """
     while True:
         state = yield from read_state(keys)
         existed = state.belongs_to((yield from backend.info(keys.stream, CALL_S)).id)

@@ -46,8 +46,9 @@ class Batch(BaseBatch["Group"]):
 
         Inside a loop over the batch, only the call at its last record commits.
 
-        Raises: LeaseExpired, if another member has taken the partition. Unknown or NoQuorum, as `kv.put` does; it is
-            safe to call again.
+        Raises:
+            LeaseExpired: Another member has taken the partition.
+            Unknown, NoQuorum: As for `kv.put`. It is safe to call again.
         """
         if self._is_commit_due():
             with self.transaction(timeout):
@@ -59,8 +60,11 @@ class Batch(BaseBatch["Group"]):
 
         Its writes are applied exactly once for these records. If the block raises an exception, nothing is written.
 
-        Raises: As `commit` and `Transaction.commit` do. Conflict, if a comparison that the block added does not hold.
-            InvalidInput, inside a loop over the batch; its records then come again one at a time.
+        The errors of `commit` and `Transaction.commit` apply too.
+
+        Raises:
+            Conflict: A comparison that the block added does not hold.
+            InvalidInput: The call is inside a loop over the batch. Its records then come again one at a time.
         """
         with self._committing(timeout) as commit:
             yield commit.transaction
@@ -115,8 +119,11 @@ class Group(BaseGroup):
     def next(self, timeout: float | None = None) -> Batch:
         """Return the next batch, waiting at most `timeout` seconds (None: no limit; 0: only what is there).
 
-        Raises: Timeout, which leaves the group open. Closed, after `stop` or `close`. Compacted, if the stream has
-            dropped records that the group has not read, or was deleted; `skip_lost` or `seek` goes on.
+        Raises:
+            Timeout: The time limit has passed. This leaves the group open.
+            Closed: Raised after `stop` or `close`.
+            Compacted: If the stream has dropped records that the group has not read, or was deleted; `skip_lost` or
+                `seek` goes on.
         """
         if (batch := self._next(checked_timeout(timeout))) is None:
             raise self._stopped_error()
@@ -144,7 +151,8 @@ class Group(BaseGroup):
         Committed records from there on come again. Running members follow within a second, and the batches that they
         have in hand cannot be committed. A group that does not exist is created.
 
-        Raises: Compacted, if the stream does not have that offset.
+        Raises:
+            Compacted: If the stream does not have that offset.
         """
         return run(self._stream.client.kv, self._own_member().seek(checked_target(target)))
 
@@ -164,8 +172,11 @@ class Group(BaseGroup):
         Args:
             source: A stream of dead letters. Its letters whose group is unknown are then replayed too.
             progress: Is called with the number of letters so far.
-        Raises: Conflict, if the group does not exist. LimitReached, if the streams are full. NotSupported, if the
-            streams are in another system than the keys.
+
+        Raises:
+            Conflict: If the group does not exist.
+            LimitReached: If the streams are full.
+            NotSupported: If the streams are in another system than the keys.
         """
         return run(self._stream.client.kv, self._replay_dead(source, progress))
 
@@ -180,7 +191,8 @@ class Group(BaseGroup):
     def delete(self) -> bool:
         """Close this member, delete the group's offsets, and return whether the group existed.
 
-        Raises: Conflict, if the group has other members.
+        Raises:
+            Conflict: If the group has other members.
         """
         self.close()
         return run(self._stream.client.kv, admin.delete(self._stream.backend, self._keys))
@@ -201,7 +213,11 @@ class Group(BaseGroup):
                 self._run(member.leave(error), time.monotonic() + self._options.ttl)
 
     def __enter__(self) -> Self:
-        """Create the stream and the group if needed. Raises: Conflict, if a running group has other `partitions`."""
+        """Create the stream and the group if needed.
+
+        Raises:
+            Conflict: If a running group has other `partitions`.
+        """
         self._run(self._reopen())
         return self
 

@@ -32,7 +32,12 @@ PAUSE_S_MAX: Final = 86_400
 
 
 def check_options(options: Options, stream: str) -> None:
-    """Check the options of a group of this stream. Raises: WrongType, InvalidInput."""
+    """Check the options of a group of this stream.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
+    """
     if options.partitions is not None and checked_number(options.partitions, "partitions", 1) > PARTITIONS_MAX:
         raise InvalidInput(f"a group has at most {PARTITIONS_MAX} partitions, not {options.partitions}")
     checked_number(options.attempts, "attempts", 1)
@@ -45,7 +50,12 @@ def check_options(options: Options, stream: str) -> None:
 
 
 def checked_pause(value: object, what: str) -> float | None:
-    """Convert `backoff` or `backoff_max` to seconds. Raises: WrongType, InvalidInput."""
+    """Convert `backoff` or `backoff_max` to seconds.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
+    """
     if value is None:
         return None
     if isinstance(value, timedelta):
@@ -58,7 +68,12 @@ def checked_pause(value: object, what: str) -> float | None:
 
 
 def checked_target(target: SeekTarget) -> SeekTarget:
-    """Check the argument of `seek`. Raises: WrongType, InvalidInput."""
+    """Check the argument of `seek`.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
+    """
     if isinstance(target, str) and target in ("start", "end"):
         return target
     if isinstance(target, datetime):

@@ -8,6 +8,9 @@ A busy group is polled, because a watch would wake every member for every commit
 
 A member has at most one batch outstanding. In the background it only keeps its lease alive and reports a slow batch,
 so that its other partitions need not wait.
+
+A write is *fenced*: its transaction compares the stored positions of its partitions, so it fails once another member
+has taken one of them. To *forget* a partition is to drop it from memory, whatever the store says about its holder.
 """
 
 from __future__ import annotations
@@ -129,7 +132,9 @@ class Commit(NamedTuple):
 
 
 class Member:
-    """Not thread-safe: the handle runs one recipe at a time.
+    """A member of a group, which holds some partitions and hands out their records in batches.
+
+    Not thread-safe: the group's handle runs one recipe at a time.
 
     Attributes:
         bell: Ends the member's sleep. It must suit the driver of the recipes; the default is for threads.
@@ -207,18 +212,23 @@ class Member:
     def next_batch(self, timeout: float, stop: Callable[[], bool]) -> Steps[Delivery | None]:
         """Wait for a batch, also through outages. Return None once `stop()` is true, for which the bell must ring.
 
-        Raises: Timeout, Compacted.
+        Raises:
+            Timeout: The time limit has passed.
+            Compacted: The requested changes or records are no longer kept.
         """
         deadline = self._clock() + timeout
         may_rest = timeout >= REFRESH_S  # a shorter call could end before the notice of an earlier append arrives
         while not stop():
             try:
-                if may_rest and self._rest is not None and (yield from self._sleep(self._rest, deadline, stop)):
-                    pass
-                elif (delivery := (yield from self._turn(deadline))) is not None:
-                    return delivery
-                elif may_rest and self._is_quiet and self._clock() >= self._refresh_at:
-                    yield from self._begin_rest()
+                is_resting = False
+                if may_rest and self._rest is not None:
+                    is_resting = yield from self._sleep(self._rest, deadline, stop)
+                if not is_resting:
+                    delivery = yield from self._turn(deadline)
+                    if delivery is not None:
+                        return delivery
+                    if may_rest and self._is_quiet and self._clock() >= self._refresh_at:
+                        yield from self._begin_rest()
             except Error as error:
                 self._is_quiet = False
                 if not (is_outage(error) or isinstance(error, Unknown | LeaseExpired)):
@@ -243,6 +253,7 @@ class Member:
             yield Sleep(max(0, min(backoff_s(self._errors), ERROR_PAUSE_S_MAX, deadline - self._clock())))
 
     def _turn(self, deadline: float) -> Steps[Delivery | None]:
+        """Settle the previous batch, bring the lease and the partitions up to date, and try for the next batch."""
         self._end_rest()
         if self._has_moved:
             self._has_moved = False
@@ -260,10 +271,14 @@ class Member:
         return (yield from self._next_delivery(deadline))
 
     def _next_delivery(self, deadline: float) -> Steps[Delivery | None]:
+        """Fetch records if needed, and hand out a batch. Records without attempts left become dead letters."""
         ready = self._ready()
         if ready is None or ready.position.tries or ready.position.setbacks:  # retries must not starve the others
             yield from self._fetch(deadline)
-        while self._lease.alive and (partition := self._ready()) is not None:
+        while self._lease.alive:
+            partition = self._ready()
+            if partition is None:
+                break
             if self._is_from_before_restore(partition):
                 self._forget(self._held.values())
                 break
@@ -273,7 +288,7 @@ class Member:
         return None
 
     def _ready(self) -> Partition | None:
-        """Among the partitions that have a batch, the one whose last turn is longest ago."""
+        """Return the partition that has waited longest for its turn, among those that have a batch."""
         return min(self._candidates(), key=lambda held: held.turn, default=None)
 
     def _candidates(self) -> list[Partition]:
@@ -281,6 +296,7 @@ class Member:
         return [held for held in self._held.values() if held.pending and held.retry_at <= now]
 
     def _hand_out(self, partition: Partition) -> Steps[Delivery | None]:
+        """Make a partition's next records the outstanding batch. Return None if the partition turns out to be lost."""
         records = partition.next_records(self._options.batch_size)
         partition.turn = self._last_turn = self._last_turn + 1
         yield from self._note_fetches(held for held in self._held.values() if held.pending)
@@ -292,7 +308,8 @@ class Member:
         attempt = 1 if trying is None else trying.attempts
         target = partition.committed(len(records))
         notice = SlowBatch(partition.number, partition.holder, partition.stored)
-        now, refusals = self._clock(), self._backend.refusals
+        now = self._clock()
+        refusals = self._backend.refusals
         self._outstanding = Delivery(
             self, partition.position, partition, records, attempt, target, now, now + SLOW_S, notice, refusals
         )
@@ -308,7 +325,8 @@ class Member:
         elif unserved[0].cursor != unserved[-1].cursor:
             wait = 0
         while unserved:
-            first, settings = unserved[0], self._settings
+            first = unserved[0]
+            settings = self._settings
             try:
                 page = yield from self._backend.fetch(
                     self._keys.stream, first.cursor, settings.stream_id, wait, call_seconds(deadline)
@@ -329,11 +347,10 @@ class Member:
             raise error
         yield from self._refresh()
         if self._held.get(partition.number) is partition and partition.cursor == offset:
-            advice = (
-                "To go on without the missing records, call group.skip_lost()"
-                if offset < error.first
-                else "The stream has lost its newest records; choose the offset to go on from with group.seek()"
-            )
+            if offset < error.first:
+                advice = "To go on without the missing records, call group.skip_lost()"
+            else:
+                advice = "The stream has lost its newest records; choose the offset to go on from with group.seek()"
             raise Compacted(
                 text=f"{self._keys} needs offset {offset}, but the stream begins at {error.first} and "
                 f"ends before {error.end}. {advice}",
@@ -372,7 +389,8 @@ class Member:
             if rest.keys_have_changed or self._has_moved or not self._lease.alive or now >= retry_at:
                 return False
             if rest.has_record:  # the keys are as they were, so the record need not wait for a refresh
-                self._refresh_at, self._letters_at = now + REFRESH_S, now + LETTERS_S
+                self._refresh_at = now + REFRESH_S
+                self._letters_at = now + LETTERS_S
                 return False
             if now >= deadline or stop():
                 return True
@@ -389,13 +407,16 @@ class Member:
 
         May run beside the other recipes.
         """
-        delivery, lease = self._outstanding, self._lease
+        delivery = self._outstanding
+        lease = self._lease
         if delivery is None or lease is None:
             return SLOW_S
-        if (remaining := delivery.slow_at - self._clock()) > 0:
+        remaining = delivery.slow_at - self._clock()
+        if remaining > 0:
             return min(remaining, SLOW_S)
         self._was_slow = True
-        key, notice = self._keys.slow(lease.id), encode(delivery.notice)
+        key = self._keys.slow(lease.id)
+        notice = encode(delivery.notice)
         with suppress(Error):  # the next look tries again
             yield lambda kv, seconds: kv.put(key, notice, lease=lease, timeout=seconds)
             delivery.slow_at = math.inf
@@ -404,16 +425,21 @@ class Member:
     def _relieve_slow_members(self, state: GroupState) -> Steps[bool]:
         """Take the partitions that wait behind another member's slow batch. Return False if `state` is outdated."""
         for member_id in state.members.keys() - {self._lease.id}:
-            if (batch := state.slow_batch(member_id)) is not None:
-                held = {number for number, holder in enumerate(state.holders) if holder == member_id}
-                if waiting := sorted(held - {batch.partition}):
-                    yield from self._take(state, waiting, batch)
-                    return False
+            batch = state.slow_batch(member_id)
+            if batch is None:
+                continue
+            held = {number for number, holder in enumerate(state.holders) if holder == member_id}
+            waiting = sorted(held - {batch.partition})
+            if waiting:
+                yield from self._take(state, waiting, batch)
+                return False
         return True
 
     # -- membership ---------------------------------------------------------------------------------------------------
     def _renew_lease(self) -> Steps[None]:
-        if (expired := self._lease) is not None:  # after an outage the cluster still has it
+        """Get a new lease, at the start or after the old one has expired. The member then holds no partition."""
+        expired = self._lease
+        if expired is not None:  # after an outage the cluster still has it
             yield from self._release_all(expired)
             yield lambda kv, seconds: expired.revoke(timeout=seconds)
         self._forget(self._held.values())
@@ -422,11 +448,12 @@ class Member:
         self._lease.on_lost(self.bell.ring)
 
     def _lengthen_lease(self, delivery: Delivery) -> None:
-        """Ask for a ttl that outlasts a batch which was lost with the lease, or members would take it in turns."""
+        """Raise the ttl after a batch has outlasted the lease. Otherwise one member after another would lose it."""
         seconds = self._clock() - delivery.began_at
         if self._lease is None or self._lease.alive or self._is_from_before_restore(delivery.partition):
             return
-        if (ttl := min(2 * seconds, TTL_GROWTH_MAX * self._ttl, TTL_MS_MAX / 1000)) > self._ttl:
+        ttl = min(2 * seconds, TTL_GROWTH_MAX * self._ttl, TTL_MS_MAX / 1000)
+        if ttl > self._ttl:
             message = "%s: a batch of %.1f s has outlasted this member's lease, so its ttl is now %.1f s"
             LOGGER.warning(message, self._keys, seconds, ttl)
             self._ttl = ttl
@@ -477,6 +504,7 @@ class Member:
         return Conflict(f"{self._keys} was deleted; open it again with stream.group() to read from the start")
 
     def _announce(self, presence: Presence, *, joining: bool = False) -> Steps[None]:
+        """Write the key by which the other members know this one. It ends with the lease."""
         transaction = self._fenced(())
         transaction.put(self._keys.member(self._lease.id), encode(presence), lease=self._lease)
         if joining:
@@ -489,8 +517,9 @@ class Member:
             self._serial += 1
             holder = Holder(self._lease.id, self._serial, self._host.consumer)
             transaction = self._fenced(())
-            for key, value in behind.fence(self._keys).items() if behind else ():
-                transaction.compare(key, value)
+            if behind is not None:
+                for key, value in behind.fence(self._keys).items():
+                    transaction.compare(key, value)
             positions = {}
             for number in numbers[start : start + PARTITIONS_AT_ONCE]:
                 for key in (self._keys.holder(number), self._keys.position(number)):
@@ -504,6 +533,7 @@ class Member:
         return True
 
     def _release(self, partitions: list[Partition]) -> Steps[bool]:
+        """Give up partitions, storing their positions. Return whether the store has accepted that for all of them."""
         released = yield from self._store({partition: partition.released() for partition in partitions}, release=True)
         for partition in partitions:
             self._held.pop(partition.number, None)
@@ -545,7 +575,8 @@ class Member:
         self._end_rest()
         try:
             with suppress(Error):
-                if (delivery := self._outstanding) is not None:
+                delivery = self._outstanding
+                if delivery is not None:
                     delivery.error = delivery.error or error
                     has_failed = delivery.error is not None and cause_of(delivery.error) is not Cause.INTERRUPT
                     if has_failed or delivery.is_reopened:
@@ -566,7 +597,9 @@ class Member:
     def begin(self, delivery: Delivery, *, keeps_open: bool = False) -> Commit:
         """Start a transaction that commits the batch, or with `keeps_open` stores the position before it.
 
-        Raises: InvalidInput, LeaseExpired.
+        Raises:
+            InvalidInput: The input is invalid.
+            LeaseExpired: The lease has ended.
         """
         self._check_outstanding(delivery)
         position = delivery.target
@@ -613,7 +646,14 @@ class Member:
             raise self._lost(delivery)
 
     def finish(self, delivery: Delivery, commit: Commit, timeout: float) -> Steps[None]:
-        """Send the transaction, unless the consumer has done so. Raises: LeaseExpired, Conflict, and as it does."""
+        """Send the transaction of a batch, unless the consumer has done so, and move on if it commits the batch.
+
+        The errors of `Transaction.commit` are passed on.
+
+        Raises:
+            LeaseExpired: The member has lost the partition.
+            Conflict: A comparison that the consumer has added does not hold.
+        """
         if len(commit.transaction.otherwise):
             raise InvalidInput(
                 "the transaction of a batch has no `otherwise`, which a member that lost its partition could still "
@@ -632,7 +672,8 @@ class Member:
             delivery.partition.stored = encode(commit.position)
             delivery.error = None
             return
-        delivery.committed, self._errors = True, 0
+        delivery.committed = True
+        self._errors = 0
         delivery.partition.move_to(delivery.target, encode(delivery.target))
         if self._outstanding is delivery:
             self._outstanding = None
@@ -652,6 +693,7 @@ class Member:
         raise self._lost(delivery)
 
     def _lost(self, delivery: Delivery) -> LeaseExpired:
+        """Mark a batch as lost with its partition, and return the error for the consumer."""
         if not delivery.lost:
             self._lengthen_lease(delivery)
         delivery.lost = True
@@ -663,18 +705,22 @@ class Member:
 
     def _settle(self) -> Steps[None]:
         """Store the failure or the setback of a batch that was not committed. This also fences a delayed commit."""
-        if (delivery := self._outstanding) is None or not self._holds(partition := delivery.partition):
+        delivery = self._outstanding
+        if delivery is None or not self._holds(delivery.partition):
             self._outstanding = None
             return
+        partition = delivery.partition
         if delivery.is_split:
             self._outstanding = None
             if delivery.is_reopened:
                 yield from self._store({partition: delivery.start})
                 self._forget([partition])  # its buffer lacks the batch's records
             return
-        cause, reason = cause_of(delivery.error), reason_of(delivery.error)
+        cause = cause_of(delivery.error)
+        reason = reason_of(delivery.error)
         if delivery.error is None and self._backend.refusals != delivery.refusals:
-            cause, reason = Cause.CLUSTER, "an append was refused, and the batch was not committed"
+            cause = Cause.CLUSTER
+            reason = "an append was refused, and the batch was not committed"
         if cause in (Cause.HANDLER, Cause.TIMEOUT) and not (yield from self._cluster_answers()):
             cause = Cause.CLUSTER
         self._outstanding = None
@@ -708,16 +754,20 @@ class Member:
 
     # -- dead letters -------------------------------------------------------------------------------------------------
     def _dead_letter(self, partition: Partition, stream: str) -> Steps[None]:
+        """Give up a partition's next record: append it to `stream`, or park it in the store while that has no room."""
         yield from self._note_fetches([partition])
         if not self._holds(partition):
             return
-        record, failed = partition.pending[0], partition.position
+        record = partition.pending[0]
+        failed = partition.position
         letter = NewRecords(None if record.key is None else [record.key], [record.value])
-        if (sent := (yield from self._send_letter(partition, stream, letter))) is None:
+        sent = yield from self._send_letter(partition, stream, letter)
+        if sent is None:
             transaction = self._giving_up(partition, stream)
             value_bytes_max = self._client.kv.backend.settings.value_bytes_max
             letters.park(transaction, stream, letter, self._host.time_ms(), value_bytes_max, self._origin)
-            self._has_parked, self._letters_at = True, -math.inf
+            self._has_parked = True
+            self._letters_at = -math.inf
             sent = yield from self._apply(transaction, {partition: partition.committed(1)})
         if sent:
             message = "%s: the record at offset %d %s %r after %d attempts: %r"
@@ -754,11 +804,12 @@ class Member:
         return transaction
 
     def _deliver_letters(self) -> Steps[None]:
+        """Move parked dead letters to their stream, and set the time of the next try."""
         if self._options.dead_letters is not None:
-            self._has_parked = not (
-                yield from letters.deliver(self._client.kv, self._backend, self._options.dead_letters)
-            )
-        self._letters_at = self._clock() + (REFRESH_S if self._has_parked else LETTERS_S)
+            is_done = yield from letters.deliver(self._client.kv, self._backend, self._options.dead_letters)
+            self._has_parked = not is_done
+        interval_s = REFRESH_S if self._has_parked else LETTERS_S
+        self._letters_at = self._clock() + interval_s
 
     # -- fenced writes ------------------------------------------------------------------------------------------------
     def _fence(self, partitions: Iterable[Partition]) -> dict[str, bytes | None]:
@@ -770,16 +821,19 @@ class Member:
         return fence
 
     def _fenced(self, partitions: Iterable[Partition]) -> Any:
+        """Start a transaction that applies only if the group's settings and these partitions are unchanged."""
         transaction = self._client.kv.transaction()
         for key, value in self._fence(partitions).items():
             transaction.compare(key, value)
         return transaction
 
     def _is_intact(self, partition: Partition, state: GroupState) -> bool:
+        """Return whether a partition's keys still have the values that this member has written."""
         fence = self._fence([partition]) | {self._keys.holder(partition.number): partition.holder}
         return state.matches(fence) and not self._is_from_before_restore(partition)
 
     def _put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
+        """Add a partition's position to a transaction, and tell the stream's retention how far it has come."""
         keys = self._keys
         receipt: PipelineResult[int] = transaction.put(keys.position(partition.number), encode(position))
         stream_id = self._settings.stream_id
@@ -787,20 +841,22 @@ class Member:
         return receipt
 
     def _note_fetches(self, partitions: Iterable[Partition]) -> Steps[None]:
-        """Let the positions note what was fetched, which must happen before they move past it."""
+        """Store in the positions how far these partitions have fetched. No position may move past that before."""
         yield from self._store({held: held.noted() for held in partitions if held.position.fetched < held.cursor})
 
     def _store(self, positions: dict[Partition, Position], *, release: bool = False) -> Steps[bool]:
         """Store the positions of held partitions, and return whether all were accepted."""
-        if unnoted := [held for held, position in positions.items() if position.offset > held.position.fetched]:
+        unnoted = [held for held, position in positions.items() if position.offset > held.position.fetched]
+        if unnoted:
             yield from self._note_fetches(unnoted)
         partitions = [partition for partition in positions if self._holds(partition)]
         accepted = len(partitions) == len(positions)
         for start in range(0, len(partitions), PARTITIONS_AT_ONCE):
             some = partitions[start : start + PARTITIONS_AT_ONCE]
             transaction = self._fenced(some)
-            for partition in some if release else ():
-                transaction.delete(self._keys.holder(partition.number))
+            if release:
+                for partition in some:
+                    transaction.delete(self._keys.holder(partition.number))
             accepted &= yield from self._apply(transaction, {partition: positions[partition] for partition in some})
         return accepted
 
@@ -817,15 +873,19 @@ class Member:
             raise
         if not succeeded:
             self._forget(positions)
-        for partition, position in positions.items() if succeeded else ():
+            return False
+        for partition, position in positions.items():
             partition.move_to(position, encode(position))
-        return succeeded
+        return True
 
     def _holds(self, partition: Partition) -> bool:
         return self._held.get(partition.number) is partition and not self._is_from_before_restore(partition)
 
     def _is_from_before_restore(self, partition: Partition) -> bool:
-        """A restored cluster may have the partition's keys unchanged, but other records at the buffered offsets."""
+        """Return whether a partition was taken before the cluster was restored.
+
+        A restored cluster may have the partition's keys unchanged, but other records at the buffered offsets.
+        """
         return partition.cluster_id != self._backend.cluster_id()
 
     def _forget(self, partitions: Iterable[Partition]) -> None:
@@ -833,14 +893,18 @@ class Member:
         for partition in list(partitions):
             if self._held.get(partition.number) is partition:
                 del self._held[partition.number]
-        self._refresh_at, self._is_quiet = -math.inf, False
+        self._refresh_at = -math.inf
+        self._is_quiet = False
 
     def _partition(self, state: GroupState, number: int, holder: Holder) -> Partition:
         """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
         stalled, died = self._judge_holders(state, number)
-        old, stored = state.positions[number], state.values.get(state.keys.position(number))
+        old = state.positions[number]
+        stored = state.values.get(state.keys.position(number))
         # `fetched` describes the last holder only, and members of earlier releases do not store it.
-        seen = old.fetched if old.stalled is None and old.holder is not None and old.holder.consumer else UNKNOWN
+        seen = UNKNOWN
+        if old.stalled is None and old.holder is not None and old.holder.consumer:
+            seen = old.fetched
         position = replace(old, stalled=stalled)
         partition = Partition(number, holder, position, stored, died=died, seen=seen)
         partition.cursor = state.offsets[number]
@@ -853,12 +917,14 @@ class Member:
 
     def _judge_holders(self, state: GroupState, number: int) -> tuple[Holder | None, bool]:
         """Return a partition's earlier holder that is still stalled, and whether one has died with it in hand."""
-        position, died = state.positions[number], False
+        position = state.positions[number]
+        died = False
         stalled = position.stalled
         if self._is_me(stalled) or state.values.get(self._keys.returned(number)) == encode(stalled):
             stalled = None
         elif stalled is not None and not self._host.is_alive(stalled.consumer):
-            stalled, died = None, True
+            stalled = None
+            died = True
         if not position.held or state.holders[number] is not None or self._is_me(position.holder):
             return stalled, died
         if position.holder is None or not self._host.is_alive(position.holder.consumer):

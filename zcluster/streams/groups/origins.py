@@ -92,7 +92,11 @@ class Origins:
         self.values = values
 
     def runs(self) -> list[Run]:
-        """Return the runs of the letters that the stream holds, in order. Raises: InvalidInput."""
+        """Return the runs of the letters that the stream holds, in order.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         stream = self.stream
         starts = sorted(int(name) for key in self.values if (name := key.rpartition("/")[2]).isdecimal())
         passed = bisect_right(starts, stream.first)

@@ -29,7 +29,9 @@ UNKNOWN: Final = 2**63
 
 
 class Partition:
-    """The methods that return a Position change nothing. The member stores the position, and then calls `move_to`.
+    """One partition of a group, in the memory of the member that holds it.
+
+    The methods that return a Position change nothing. The member stores the position, and then calls `move_to`.
 
     Attributes:
         holder: The value of the partition's holder key.
@@ -83,7 +85,10 @@ class Partition:
             self._orphaned = False
 
     def next_records(self, batch_size: int) -> list[Record]:
-        return self.pending[: 1 if self._is_suspect else batch_size]
+        """Return the next batch. A suspect comes alone."""
+        if self._is_suspect:
+            return self.pending[:1]
+        return self.pending[:batch_size]
 
     @property
     def _is_suspect(self) -> bool:
@@ -114,7 +119,8 @@ class Partition:
 
     def committed(self, count: int) -> Position:
         """The position after the next `count` records."""
-        old, offset = self.position, self._offset_after(count)
+        old = self.position
+        offset = self._offset_after(count)
         suspect_until = old.suspect_until if offset < old.suspect_until else 0
         position = Position(old.generation, offset, old.done + count, held=True, suspect_until=suspect_until)
         return replace(position, holder=old.holder, fetched=self.cursor, turn=self.turn)
@@ -132,17 +138,24 @@ class Partition:
         """The position after a setback."""
         old = self.current()
         position = replace(old, setbacks=old.setbacks + 1, timed_out=old.timed_out or timed_out)
-        return _excused(position) if position.running else position
+        if position.running:
+            return _excused(position)
+        return position
 
     def released(self) -> Position:
         """The position for the next holder. An unfinished try does not count, but an inherited suspicion stays."""
         position = replace(self.current(), held=self._orphaned)
         if self._orphaned and position.holder is not None:  # the next holder must not find this member alive
             position = replace(position, holder=replace(position.holder, consumer=""))
-        return _excused(position) if position.running else position
+        if position.running:
+            return _excused(position)
+        return position
 
     def _offset_after(self, count: int) -> int:
-        return self.pending[count].offset if count < len(self.pending) else self.cursor
+        """Return the offset that follows the next `count` records, past any records of other partitions."""
+        if count < len(self.pending):
+            return self.pending[count].offset
+        return self.cursor
 
 
 def backoff_s(failures: int) -> float:
@@ -159,4 +172,5 @@ def pause_s(position: Position, first_s: float | None = None, limit_s: float | N
 
 
 def _excused(position: Position) -> Position:
+    """Take back the try that is running, because its record is not to blame for its end."""
     return replace(position, tries=position.tries - 1, running=False)

@@ -55,7 +55,12 @@ class Replayer:
         Args:
             source: The only stream to take letters from, including those of unknown origin.
             configured: The `dead_letters` of the caller's handle, which the group may not have used yet.
-        Raises: Conflict, if the group does not exist. InvalidInput, if `source` does not. NotSupported, LimitReached.
+
+        Raises:
+            Conflict: If the group does not exist.
+            InvalidInput: `source` does not exist.
+            NotSupported: The request is not supported here.
+            LimitReached: A limit of the operating system or of the cluster was reached.
         """
         self._backend.require_transactions()
         state = yield from self._read_group()
@@ -140,7 +145,8 @@ class Replayer:
     def _remove_replayed(self, name: str) -> Steps[list[Run]]:
         """Trim a stream up to the first letter that is not replayed, or that one of its own groups has not read.
 
-        Returns: Its runs before that.
+        Returns:
+            Its runs before that.
         """
         found = yield from origins.read_origins(self._backend, name)
         stream, runs = found.stream, found.runs()

@@ -75,7 +75,11 @@ class Rest:
         self._bell.ring()
 
     def watch(self, store: BaseBackend, prefixes: Iterable[str], revision: int) -> None:
-        """Also wake for changes of these keys after `revision`. Raises: Closed."""
+        """Also wake for changes of these keys after `revision`.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         self._watches += (_FirstChange(store.new_feed(), prefix, revision, self._bell) for prefix in prefixes)
 
     @property
