@@ -70,7 +70,11 @@ class Caller:
         return self._head.stream_id
 
     def _copy(self) -> Fold:
-        """Needs the lock. Raises: Conflict, if this program's class is outdated."""
+        """Needs the lock.
+
+        Raises:
+            Conflict: If this program's class is outdated.
+        """
         interrupts.check()
         if self._fold is not None and self._fold.is_retired:
             assert self._head is not None
@@ -283,7 +287,10 @@ class Caller:
     def _store(self, old: Head) -> bool:
         """Replace the snapshot `old`, unless it is ahead of this copy. Return False if another program was faster.
 
-        A snapshot outlives its calls, so a second replay must confirm it. Raises: Diverged.
+        A snapshot outlives its calls, so a second replay must confirm it.
+
+        Raises:
+            Diverged: The copies of the replicated object differ, or would differ.
         """
         with self._lock:
             fold = self._copy()

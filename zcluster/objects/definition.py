@@ -45,7 +45,12 @@ class Definition:
     """
 
     def __init__(self, cls: type) -> None:
-        """Raises: WrongType, InvalidInput."""
+        """Examine a class, and check that its instances can be replicated.
+
+        Raises:
+            WrongType: `cls` is not a class.
+            InvalidInput: The class cannot be replicated.
+        """
         if not isinstance(cls, type):
             raise WrongType(f"Replicated needs a class, not an instance of {type(cls).__name__}")
         self.cls = cls
@@ -78,7 +83,12 @@ class Definition:
         return is_plain
 
     def new(self) -> Any:
-        """Make the initial state. Raises: WrongType, and whatever the class's `__init__` raises."""
+        """Make the initial state.
+
+        Raises:
+            WrongType: A value has the wrong type.
+            Exception: Whatever the class's `__init__` raises.
+        """
         try:
             inspect.signature(self.cls).bind()
         except TypeError as error:

@@ -60,7 +60,9 @@ class Walk:
         self.has_sentinel = self.has_fixed_form = self.is_partial = False
 
     def digest(self, value: Any) -> Digest:
-        if (seen := self._seen.get(id(value))) is not None:
+        """Return the digest of a value. A value that occurs again is computed once, and a cycle is cut."""
+        seen = self._seen.get(id(value))
+        if seen is not None:
             return seen[0]
         if self._depth >= _DEPTH_MAX:
             self.is_partial = True
@@ -77,6 +79,7 @@ class Walk:
         return [value for _, value in self._seen.values() if type(value) is set]
 
     def _digest_new(self, value: Any) -> Digest:
+        """Compute the digest of a value that this walk has not met yet, from the parts that its type has."""
         kind = type(value)
         if kind is dict:
             return self._combine("dict", [*value, *value.values()])
@@ -91,14 +94,20 @@ class Walk:
         if isinstance(value, type | FunctionType | BuiltinFunctionType):
             return self._combine("name", ["" if value is self._unnamed else value.__name__])
         self.has_sentinel |= kind is object
-        if (parts := _fixed_form(value)) is not None:
+        parts = _fixed_form(value)
+        if parts is not None:
             self.has_fixed_form = True
-        elif (parts := _parts(value)) is None:
-            self.is_partial, parts = True, [kind]
+        else:
+            parts = _parts(value)
+        if parts is None:  # it cannot be pickled, so only its class counts
+            self.is_partial = True
+            parts = [kind]
         return self._combine("object", parts)
 
     def _combine(self, tag: str, values: Iterable[Any], *, ordered: bool = True) -> Digest:
-        items, weight = list(values), _NODE_WEIGHT
+        """Hash a tag and some parts into one digest. Atoms count as they are, and other parts by their digests."""
+        items = list(values)
+        weight = _NODE_WEIGHT
         if not ATOMS.issuperset(map(type, items)):
             for index, item in enumerate(items):
                 if type(item) not in ATOMS:
@@ -112,14 +121,19 @@ class Walk:
 
 
 def _members(members: set[Any] | frozenset[Any]) -> Iterable[Any]:
-    """Replace objects that hash by their address with their class: through cycles, their order would count."""
+    """Return the members of a set, with each object that hashes by its address replaced by its class.
+
+    Such objects come in another order in each process, and through cycles that order would change the digest.
+    """
     kinds: set[Any] = set(map(type, members)) - ATOMS
     by_address = {kind for kind in kinds if kind.__hash__ is object.__hash__}
-    return [type(member) if type(member) in by_address else member for member in members] if by_address else members
+    if not by_address:
+        return members
+    return [type(member) if type(member) in by_address else member for member in members]
 
 
 def _fixed_form(value: Any) -> list[Any] | None:
-    """The parts of a value whose pickle depends on the version of Python."""
+    """Return the parts of a value whose pickle depends on the version of Python, and None for any other value."""
     kind = type(value)
     if isinstance(value, Enum):
         return [kind, value._value_ if isinstance(value, Flag) else value._name_]
@@ -131,15 +145,21 @@ def _fixed_form(value: Any) -> list[Any] | None:
         _, (numbers,), position = value.__reduce__()
         rest = numbers[position:]
         return [kind, len(rest), *rest[:2]]
-    return ["union", *value.__args__] if kind in _UNIONS else None
+    if kind in _UNIONS:
+        return ["union", *value.__args__]
+    return None
 
 
 def _reduce(value: object) -> Any:
+    """Return the recipe from which pickle would rebuild a value, as `__reduce_ex__` does."""
     reducer = copyreg.dispatch_table.get(type(value))
-    return value.__reduce_ex__(4) if reducer is None else reducer(value)
+    if reducer is None:
+        return value.__reduce_ex__(4)
+    return reducer(value)
 
 
 def _cannot_be_pickled(value: object) -> bool:
+    """Try `_reduce` a second time, to tell a value that cannot be pickled from an interruption of the first try."""
     try:
         _reduce(value)
     except (MemoryError, RecursionError):
@@ -162,10 +182,14 @@ def _parts(value: object) -> list[Any] | None:
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
     parts = [make, *(arguments or ())]
     if type(state) is dict and all(type(name) is str for name in state):  # the order of attributes means nothing
-        parts += [part for name in sorted(state) for part in (name, state[name])]
+        for name in sorted(state):
+            parts += (name, state[name])
     else:
         parts.append(state)
-    return [*parts, *(items or ()), *(part for pair in pairs or () for part in pair)]
+    parts.extend(items or ())
+    for pair in pairs or ():
+        parts.extend(pair)
+    return parts
 
 
 def digest_of(state: object) -> Digest:

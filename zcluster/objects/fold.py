@@ -64,7 +64,10 @@ class _OwnCheck(NamedTuple):
 
 
 def repair_advice(name: str, definition: Definition, skip: int | None = None) -> str:
-    arguments = f"client, {name!r}, {definition.name}" + ("" if skip is None else f", skip=[{skip}]")
+    """Return the text of the call that repairs an object, for an error message."""
+    arguments = f"client, {name!r}, {definition.name}"
+    if skip is not None:
+        arguments += f", skip=[{skip}]"
     return f"zcluster.objects.repair({arguments})"
 
 
@@ -105,13 +108,14 @@ class Fold:
         self._check()
 
     def new_call(self, call_id: int, method: str, arguments: bytes, origin: int) -> Call:
+        """Return the record of a call. It carries this copy's latest checksum, unless another record has done so."""
         check = self.unpublished
         if check is not None and self._checks[check.offset].has_fixed_form:
             return Call(self.version, call_id, method, arguments, None, origin, FORMAT, check)
         return Call(self.version, call_id, method, arguments, check, origin, FORMAT)
 
     def apply_all(self, start: int, records: list[bytes], waiting: dict[int, Outcome | None]) -> None:
-        """Apply those of the records from offset `start` on that follow on. Raises: as `apply`."""
+        """Apply consecutive records that begin at offset `start`, skipping any that is not the next. See `apply`."""
         for offset, record in enumerate(records, start):
             if offset == self.progress.offset:
                 self.apply(record, waiting)
@@ -119,7 +123,10 @@ class Fold:
     def apply(self, record: bytes, waiting: dict[int, Outcome | None]) -> None:
         """Apply the record at `progress.offset`. If its id is in `waiting`, put its outcome there.
 
-        Raises: Diverged, Conflict or Unpicklable as a refusal, and stays at this record; an interruption or a shortage.
+        An interruption, or a shortage such as of memory, is passed on.
+
+        Raises:
+            Diverged, Conflict, Unpicklable: This copy refuses the record, and stays at it.
         """
         entry = decode_record(record)
         if type(entry) is Call and entry.version == self.version:
@@ -148,9 +155,11 @@ class Fold:
             self._check()
 
     def _call(self, call: Call) -> Result:
+        """Run a recorded call on the state. A shortage, such as of memory, is raised instead of being its result."""
         self.applying = Place(self.progress.offset, call)
         args, kwargs = self._arguments(call)
-        self.is_stuck, self._small_digest = False, None
+        self.is_stuck = False
+        self._small_digest = None
         self._methods.add(call.method)
         result = run_method(self.state, call.method, args, kwargs)
         shortage = None if result.error is None else interrupts.shortage(result.error)
@@ -162,7 +171,8 @@ class Fold:
 
     def _arguments(self, call: Call) -> Any:
         """Check that this copy can apply a call, and load its positional and keyword arguments."""
-        if (check := call.check or call.fixed_check) is not None and self.origin in (call.origin, None):
+        check = call.check or call.fixed_check
+        if check is not None and self.origin in (call.origin, None):
             self._compare(check, call.format)
         if call.method not in self.definition.methods:
             raise self._stuck(self._unknown_method(call.method))
@@ -180,11 +190,14 @@ class Fold:
             ) from error
 
     def _refused(self, error: Error) -> Error:
+        """Note that this error leaves the state intact, and return it."""
         self.refusal = error
         return error
 
     def _stuck(self, error: Error) -> Error:
-        self.is_stuck, self.applying = True, None
+        """Note that this error keeps the next record from being applied, and return it."""
+        self.is_stuck = True
+        self.applying = None
         return self._refused(error)
 
     def _unknown_method(self, method: str) -> Conflict:
@@ -194,6 +207,7 @@ class Fold:
         )
 
     def way_past(self, offset: int) -> str:
+        """Return the advice on how to get past the call at `offset`, for an error message."""
         return (
             "To get past this call, run zcluster.objects.snapshot(handle) in a program that can apply it, or drop it "
             f"with {repair_advice(self.name, self.definition, offset)}"
@@ -204,6 +218,7 @@ class Fold:
         return walk.digest(self.state)
 
     def _check(self) -> None:
+        """Compute and keep the checksum of the present state. If it was due, set the offset of the next one."""
         walk = Walk(type(self.state))
         checksum, self._weight = digest = self._digest(walk)
         self._small_digest = digest if self._weight <= SMALL_WEIGHT and not walk.is_partial else None
@@ -217,7 +232,9 @@ class Fold:
             self.progress.check_at = offset + (1 if self._weight <= SMALL_WEIGHT else self._weight // WEIGHT_PER_CALL)
 
     def _compare(self, check: Check, call_format: int) -> None:
-        if (own := self._checks.get(check.offset)) is None or (call_format == 1 and own.has_fixed_form):
+        """Compare another copy's checksum with this copy's at the same offset, and raise Diverged if they differ."""
+        own = self._checks.get(check.offset)
+        if own is None or (call_format == 1 and own.has_fixed_form):
             return
         if own.checksum != check.checksum:
             since = (own.methods for offset, own in self._checks.items() if self._agreed_at < offset <= check.offset)
@@ -243,23 +260,32 @@ class Fold:
     def rehearse(self, method: str, arguments: bytes) -> None:
         """Before a method's first call is appended, run it on two trial copies, and refuse it if they differ.
 
-        This keeps the commonest mistakes out of the stream, where they would stay. Raises: Diverged, Unpicklable.
+        This keeps the commonest mistakes out of the stream, where they would stay.
+
+        Raises:
+            Diverged: The trial copies differ, or the method changes an attribute of the class.
+            Unpicklable: The state after the call cannot be pickled.
         """
-        cls, name = self.definition.cls, f"{self.definition.name}.{method}"
+        cls = self.definition.cls
+        name = f"{self.definition.name}.{method}"
         try:
             data = dump_state(self.state, "the state")
         except Unpicklable as error:  # an earlier call is to blame, and this one may be the remedy
-            if (interruption := interrupts.interruption(error)) is not None:
+            interruption = interrupts.interruption(error)
+            if interruption is not None:
                 raise interruption from None
             self._examined.add(method)
             return
         class_data = Walk().digest(self.definition.class_data())
-        first, second, second_arguments = values.load(data, cls), values.load(data, cls), values.load(arguments)
+        first = values.load(data, cls)
+        second = values.load(data, cls)
+        second_arguments = values.load(arguments)
         _reorder_sets((second, second_arguments))
         trials = run_method(first, method, *values.load(arguments)), run_method(second, method, *second_arguments)
         errors = [trial.error for trial in trials if trial.error is not None]
         for failure in errors:
-            if (shortage := interrupts.shortage(failure)) is not None:
+            shortage = interrupts.shortage(failure)
+            if shortage is not None:
                 raise shortage
         if Walk().digest(self.definition.class_data()) != class_data:
             raise self._refused(
@@ -277,7 +303,11 @@ class Fold:
             self._examined.add(method)
 
     def read(self, name: str, look: Look, arguments: Sequence[Any]) -> Result:
-        """Return `look(state)`, which runs the method or gets the attribute `name`. Raises: Diverged."""
+        """Return `look(state)`, which runs the method or gets the attribute `name`.
+
+        Raises:
+            Diverged: The read has changed the state.
+        """
         if self.definition.is_plain_attribute(name):
             return detached(run_read(look, self.state), self.name, name)
         # A method could hand parts of the state to any other argument, and the program could change them later.
@@ -297,6 +327,7 @@ class Fold:
         return result
 
     def _current_spare(self) -> Spare | None:
+        """Return an up-to-date duplicate of the state for reads, or None if the state cannot be duplicated."""
         if self._spare is None or not self._spare.catch_up():
             self._spare = None
             with suppress(Unpicklable):

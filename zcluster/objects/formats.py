@@ -110,14 +110,22 @@ def decode_record(record: bytes) -> Call | Upgrade | Repair | None:
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-    """Pickle a call's arguments. Raises: Unpicklable, also if they would not come back as they are."""
+    """Pickle a call's arguments.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled. Also raised if they would not come back as they are.
+    """
     if ATOMS.issuperset(map(type, args)) and ATOMS.issuperset(map(type, kwargs.values())):
         return pickle.dumps((args, kwargs), pickle.HIGHEST_PROTOCOL)
     return _dump_checked((args, kwargs), f"an argument of {method}", None)
 
 
 def dump_state(state: object, what: str) -> bytes:
-    """Pickle a state without its class. Raises: Unpicklable, also if it would not come back as it is."""
+    """Pickle a state without its class.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled. Also raised if it would not come back as it is.
+    """
     return _dump_checked(state, what, type(state))
 
 

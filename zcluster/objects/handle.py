@@ -42,8 +42,11 @@ def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float 
         cls: A class that takes no arguments, and whose methods are deterministic. Mark those that change nothing with
             `@reads`.
         timeout: The seconds that each request to the cluster may take.
-    Raises: Conflict, if the object has a higher version or another class. A call raises the method's own exception,
-        Diverged, Unpicklable, or the errors of `kv.put`.
+
+    Raises:
+        Conflict: The object has a higher version or another class.
+
+    A call on the handle raises the method's own exception, Diverged, Unpicklable, or the errors of `kv.put`.
     """
     check_client(client, "Replicated")
     timeout_ns(timeout)
@@ -68,8 +71,10 @@ def repair(client: StreamClient, name: str, cls: type, *, skip: Iterable[int] = 
     Args:
         cls: The object's class, in the object's current version.
         skip: The offsets of calls to leave out, as an error has named them. They have no effect from then on.
-    Raises: Conflict, if the object does not exist or has another class or version. InvalidInput, for an offset that is
-        not that of a call since the last snapshot.
+
+    Raises:
+        Conflict: If the object does not exist or has another class or version.
+        InvalidInput: Raised for an offset that is not that of a call since the last snapshot.
     """
     check_client(client, "objects.repair")
     timeout_ns(timeout)

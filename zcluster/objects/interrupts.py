@@ -30,7 +30,7 @@ _EVENTS: Final = ("call", "line", "return", "exception", "opcode", "c_call", "c_
 
 
 class _Thread(threading.local):
-    """What this thread does with replicated objects.
+    """The state of this thread's calls to replicated objects.
 
     Attributes:
         method: The name of the replicated method that it is in, unless that only reads.

@@ -33,7 +33,7 @@ class Result(msgspec.Struct, frozen=True):
 
 
 def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-    """Run a method that may change the state. Raises: an interruption. A shortage is returned as the result."""
+    """Run a method that may change the state. An interruption is raised, but a shortage is returned as the result."""
     interrupts.thread.method = name
     try:
         return _invoke(methodcaller(name, *args, **kwargs), state)
@@ -42,7 +42,10 @@ def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str
 
 
 def run_read(look: Look, state: object) -> Result:
-    """Raises: an interruption or a shortage, either of which may have left a temporary change in the state."""
+    """Run a read of the state, and return its value or its exception.
+
+    An interruption or a shortage is raised instead. Either may have left a temporary change in the state.
+    """
     result = _invoke(look, state)
     if result.error is not None and interrupts.shortage(result.error) is not None:
         raise result.error

@@ -40,7 +40,11 @@ class Spare:
     """A second instance of a copy's state. It applies the copy's calls when a read needs them."""
 
     def __init__(self, definition: Definition, state: object, weight: int) -> None:
-        """Raises: Unpicklable, if the state cannot be duplicated."""
+        """Duplicate the state.
+
+        Raises:
+            Unpicklable: The state cannot be duplicated.
+        """
         self._definition = definition
         try:
             self.state = values.load(values.dump(state, without=definition.cls), definition.cls)
@@ -70,9 +74,11 @@ class Spare:
         )
 
     def read(self, name: str, look: Look, arguments: Sequence[Any], original: object) -> Result:
-        """Run a read. `original` is the copy's state.
+        """Run a read. `original` is the copy's state. After either of these errors, this spare is useless.
 
-        Raises: Diverged, or Unpicklable if the state cannot be duplicated. This spare is useless after either.
+        Raises:
+            Diverged: A read has changed the state.
+            Unpicklable: The state cannot be duplicated.
         """
         before = outline(self.state, arguments)
         result = run_read(look, self.state)

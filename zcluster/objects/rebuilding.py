@@ -91,7 +91,11 @@ class _History:
 
 
 def _history(storage: Storage, definition: Definition, stream_id: int | None) -> _History:
-    """Raises: Conflict, if the object does not exist, or has another version or class."""
+    """Read an object's current snapshot and the records after it.
+
+    Raises:
+        Conflict: The object does not exist, or has another version or class.
+    """
     while True:
         snapshot = storage.load()
         if snapshot is None and stream_id is None:

@@ -43,7 +43,7 @@ class Snapshot(NamedTuple):
 
 
 class Storage:
-    """Thread-safe. Every request may take `timeout` seconds.
+    """Reads and writes the calls and snapshots of one object. Thread-safe. Each request may take `timeout` seconds.
 
     Attributes:
         origin: A checksum of the id of the cluster that answered first. A restored cluster has another id, and may
@@ -65,15 +65,21 @@ class Storage:
     @property
     def _backend(self) -> StreamBackend:
         """The client's backend, kept because every call needs it. A forked child gets its own."""
-        if (backend := self._backends.get(liveness.forks)) is None:
+        backend = self._backends.get(liveness.forks)
+        if backend is None:
             backend = self._backends[liveness.forks] = self.client.stream_backend
         return backend
 
     def _check_cluster(self) -> None:
-        """Call after each answer. Raises: Conflict, if it came from another cluster than the first."""
+        """Check that the latest answer came from the same cluster as the first. Call this after each answer.
+
+        Raises:
+            Conflict: The cluster was restored or replaced.
+        """
         cluster_id = self._backend.cluster_id()
         if self._cluster_id is None:
-            self._cluster_id, self.origin = cluster_id, crc32(cluster_id.encode())
+            self.origin = crc32(cluster_id.encode())  # first, so that an interruption cannot leave it unset
+            self._cluster_id = cluster_id
         elif cluster_id != self._cluster_id:
             self._is_replaced = True
             raise Conflict(
@@ -116,7 +122,8 @@ class Storage:
         end = None
         while end is None or offset < end:
             page = self.fetch(offset, stream_id)
-            end = page.end if end is None else end
+            if end is None:
+                end = page.end
             yield from page.records
             offset += len(page.records)
 
@@ -124,6 +131,7 @@ class Storage:
         run(None, self._backend.trim(self._stream, before, stream_id, self.timeout))
 
     def deleted(self) -> Conflict:
+        """Return the error for an object whose stream, or a needed part of it, is gone."""
         return Conflict(
             f"object {self.name!r} or its stream was deleted, or records were trimmed that no snapshot covers. To "
             f"start again, call zcluster.objects.delete(client, {self.name!r}) and make a new handle"
@@ -131,6 +139,7 @@ class Storage:
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def head(self) -> Head | None:
+        """Read the description of the current snapshot. Return None if the object does not exist."""
         stored = self.client.kv.get(self._head_key, timeout=self.timeout)
         self._check_cluster()
         if stored is None:
@@ -143,7 +152,8 @@ class Storage:
     def create(self, definition: Definition) -> None:
         """Store a new instance as the first snapshot, unless another program is faster.
 
-        Raises: Conflict, if the stream has calls but the snapshot that they build on is gone.
+        Raises:
+            Conflict: If the stream has calls but the snapshot that they build on is gone.
         """
         state = self.dump(definition.new())
         stream = run(None, self._backend.configure(self._stream, {}, self.timeout))
@@ -162,7 +172,9 @@ class Storage:
             chunks = self.client.kv.list(self._chunk_prefix(head.generation, head.writer), timeout=self.timeout)
             if len(chunks) == head.chunks:
                 return Snapshot(head, b"".join(chunks.values()))
-            if head == (head := self.head()):
+            incomplete = head
+            head = self.head()
+            if head == incomplete:  # no newer snapshot explains the missing chunks
                 raise Conflict(f"keys below {self._prefix!r} were deleted, so object {self.name!r} cannot be loaded")
         return None
 
@@ -171,17 +183,26 @@ class Storage:
     ) -> Head | None:
         """Replace the snapshot `old`, and trim the stream. Return the new head, or None if `old` is not current."""
         interrupts.check()
-        kv, now = self.client.kv, time.time()
+        kv = self.client.kv
+        now = time.time()
         size = min(CHUNK_BYTES, kv.backend.settings.value_bytes_max)
         starts = range(0, len(state), size)
-        untrimmed = [*(old.untrimmed if old else ()), (now, at.offset)]
+        untrimmed = [(now, at.offset)]  # the time and offset of each snapshot whose records are still kept
+        generation = 0
+        if old is not None:
+            untrimmed = [*old.untrimmed, *untrimmed]
+            generation = old.generation + 1
+        if old is not None and old.version == definition.version:
+            attribute_names = old.attributes
+        else:
+            attribute_names = new_attributes(definition)
         head = Head(
             stream_id=stream_id,
             version=definition.version,
             class_name=definition.name,
-            attributes=old.attributes if old and old.version == definition.version else new_attributes(definition),
+            attributes=attribute_names,
             progress=at,
-            generation=old.generation + 1 if old else 0,
+            generation=generation,
             writer=random_number(),
             chunks=len(starts),
             size_bytes=len(state),
@@ -197,7 +218,8 @@ class Storage:
         if not stored:
             kv.delete_prefix(prefix, timeout=self.timeout)
             return None
-        if covered := [offset for stored_at, offset in untrimmed if now - stored_at >= KEEP_S]:
+        covered = [offset for stored_at, offset in untrimmed if now - stored_at >= KEEP_S]
+        if covered:
             self.trim(max(covered), stream_id)
         return head
 
@@ -220,6 +242,7 @@ class Storage:
 
 
 def new_attributes(definition: Definition) -> list[str]:
+    """Return the names of the attributes that a new instance of the class has."""
     return sorted(attributes(definition.new()))
 
 

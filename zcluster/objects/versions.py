@@ -27,7 +27,9 @@ def load(storage: Storage, definition: Definition, stream_id: int | None) -> tup
 
     Args:
         stream_id: The id of the object's stream, if this program has used the object before.
-    Raises: Conflict, if the object was deleted, or has a newer version or another class.
+
+    Raises:
+        Conflict: If the object was deleted, or has a newer version or another class.
     """
     while True:
         snapshot = storage.load()
