@@ -35,7 +35,11 @@ class Codec:
         _classes.update(classes)
 
     def dumps(self, value: Any) -> bytes:
-        """Pickle a value. Raises: Unpicklable."""
+        """Pickle a value.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         try:
             data = pickle.dumps(value, 5)
             if data.find(BY_NAME) < 0:

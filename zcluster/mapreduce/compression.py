@@ -25,7 +25,11 @@ def compression_of(head: bytes) -> str:
 
 
 def decompress(file: BinaryIO, path: str, compression: str, chunk_bytes: int) -> Iterator[bytes]:
-    """Yield the content of a file in chunks of at least `chunk_bytes`, but for the last. Raises: InvalidInput."""
+    """Yield the content of a file in chunks of at least `chunk_bytes`, but for the last.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     try:
         module = importlib.import_module(compression)
     except ImportError:

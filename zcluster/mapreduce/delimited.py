@@ -74,6 +74,7 @@ class Dialect(NamedTuple):
     comments: tuple[str, ...] = ()
 
     def reader(self, lines: Iterable[str]) -> Any:
+        """Return a `csv` reader that divides these lines into rows of fields."""
         if self.comments:
             return _CommentReader(self, lines)
         quoting = _csv.QUOTE_NONE if self.quoted is False else _csv.QUOTE_MINIMAL
@@ -138,7 +139,10 @@ class _Sample(NamedTuple):
 
     @property
     def width(self) -> int:
-        return len(self.rows[0]) if self.rows else 0
+        """The number of fields in the first row."""
+        if not self.rows:
+            return 0
+        return len(self.rows[0])
 
     @property
     def width_max(self) -> int:
@@ -146,31 +150,46 @@ class _Sample(NamedTuple):
 
     @property
     def is_regular(self) -> bool:
+        """Whether all rows parse, and have as many fields as the first."""
         return self.error is None and all(len(row) == self.width for row in self.rows)
 
 
 # -- the header -------------------------------------------------------------------------------------------------------
 def read_table(source: FileRange, options: Options) -> Table | None:
-    """Read the layout from the top of a whole file. Return None if it has no rows. Raises: InvalidInput."""
-    above = options.skip or 0
+    """Read the layout from the top of a whole file. Return None if it has no rows.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
+    above = options.skip or 0  # the number of lines above `lines`
+    # A `tee` can be copied, so each delimiter is tried on the same lines without reading them again.
     (lines,) = tee(islice(_lines_of(source), above, None), 1)
     delimiter = options.delimiter
-    if hint := _EXCEL_DELIMITER.fullmatch(next(copy(lines), "")):
-        delimiter, above = delimiter or hint[1], above + 1
+    excel_hint = _EXCEL_DELIMITER.fullmatch(next(copy(lines), ""))  # a first line such as "sep=;"
+    if excel_hint:
+        delimiter = delimiter or excel_hint[1]
+        above += 1
         next(lines)
     samples = [
         _sample(lines, Dialect(each, options.quoted, comments=options.comments)) for each in delimiter or DELIMITERS
     ]
-    sample = samples[0] if delimiter else _choose_delimiter(samples, source, above, options)
+    sample = samples[0]
+    if not delimiter:
+        sample = _choose_delimiter(samples, source, above, options)
     if not sample.rows:
         if sample.error is not None:
             raise _unparsable(source.locate(above + sample.start), sample.error)
         return None
     if options.columns is None:
         names = _column_names([field.strip() for field in sample.rows[0]])
-        header_line, body_start, body = above + sample.start + 1, above + sample.end, sample.rows[1:]
+        header_line = above + sample.start + 1
+        body_start = above + sample.end
+        body = sample.rows[1:]
     else:
-        names, header_line, body_start, body = options.columns, None, above, sample.rows
+        names = options.columns
+        header_line = None
+        body_start = above
+        body = sample.rows
     texts = _header_suspicions(sample, names, options)
     if not delimiter and len(names) == 1:
         texts.update(_one_column_suspicions(samples))
@@ -211,12 +230,15 @@ def _choose_delimiter(samples: list[_Sample], source: FileRange, above: int, opt
     if options.columns is not None:
         regular = [each for each in regular if each.width == len(options.columns)]
     if len(regular) > 1:
-        if source.file.suffix in _TAB_SUFFIXES and (tabs := [e for e in regular if e.dialect.delimiter == "\t"]):
+        tabs = [each for each in regular if each.dialect.delimiter == "\t"]
+        if tabs and source.file.suffix in _TAB_SUFFIXES:
             return tabs[0]
         choices = " or ".join(f"delimiter={each.dialect.delimiter!r}" for each in regular)
         raise InvalidInput(f"{source.locate(above + regular[0].start)} can be divided in several ways; pass {choices}")
+    if regular:
+        return regular[0]
     if dividing:
-        return regular[0] if regular else max(dividing, key=lambda each: each.width)
+        return max(dividing, key=lambda each: each.width)
     if options.columns is not None and len(options.columns) > 1:  # the first row is short
         return max(samples, key=lambda each: each.width_max)
     latest_start = max(each.start for each in samples)  # a first row such as ;;; is empty only to its own delimiter
@@ -293,11 +315,13 @@ def _header_suspicions(sample: _Sample, names: tuple[str | None, ...], options: 
             break
     if options.skip is None and first[0].startswith("# ") and not options.comments:
         texts["header"] = "is read as the header; if it is a comment, pass comment='#', and otherwise skip=0"
-    elif options.skip is None and (value := name_like_a_value(first, sample.rows[1:])):
-        texts["header"] = (
-            f"is read as the header, but {short_repr(value)} resembles the values below it. If the file has no header, "
-            f"pass columns=[...]; otherwise {_SKIP_ADVICE} (skip=0 for none)"
-        )
+    elif options.skip is None:
+        value = name_like_a_value(first, sample.rows[1:])
+        if value:
+            texts["header"] = (
+                f"is read as the header, but {short_repr(value)} resembles the values below it. If the file has no "
+                f"header, pass columns=[...]; otherwise {_SKIP_ADVICE} (skip=0 for none)"
+            )
     return texts
 
 
@@ -307,22 +331,27 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
 
     No rule can tell from the middle of a file whether an LF is inside quotes, so this reads the file from the top.
     """
-    size, delimiter = source.file.size, re.escape(table.dialect.delimiter.encode())
+    size = source.file.size
+    delimiter = re.escape(table.dialect.delimiter.encode())
     # As in `csv`, a quote opens only at the start of a field. Python before 3.11.5 mishandles possessive groups.
     quoted_field = rb'(?<![^\r\n%b])"[^"]*+"(?:"[^"]*+")*(?!")' % delimiter
     ordinary_quote = rb'(?<=[^\r\n%b])"' % delimiter
     closed = re.compile(rb'(?>[^"]*+(?:(?:%b|%b)[^"]*+)*)' % (quoted_field, ordinary_quote))
 
     def follow_quotes(lines: bytes, begins_in_quotes: bool) -> bool:
+        """Return whether these lines, which have no comments, end inside a quoted field."""
         if table.dialect.quoted is False or b'"' not in lines:
             return begins_in_quotes
         if table.dialect.spaced:
             lines = re.sub(rb'(?<! ) ++"', b'"', lines)
-        return not closed.fullmatch(b'"' + lines if begins_in_quotes else lines)
+        if begins_in_quotes:
+            lines = b'"' + lines
+        return not closed.fullmatch(lines)
 
     comments = tuple(comment.encode() for comment in table.dialect.comments)
 
     def ends_in_quotes(lines: bytes, in_quotes: bool) -> bool:
+        """Return whether these lines end inside a quoted field. Quotes in comments do not count."""
         if not any(comment in lines for comment in comments) or b'"' not in lines:
             return follow_quotes(lines, in_quotes)
         for line in lines.splitlines(keepends=True):
@@ -330,11 +359,13 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
                 in_quotes = follow_quotes(line, in_quotes)
         return in_quotes
 
-    target, in_quotes = step, False
+    target = step  # the next cut is at the first end of a record from this offset on
+    in_quotes = False
     for offset, block in source.raw_blocks(table.body_start):
         position = 0
         while end := block.find(b"\n", max(position, target - 1 - offset)) + 1:
-            in_quotes, position = ends_in_quotes(block[position:end], in_quotes), end
+            in_quotes = ends_in_quotes(block[position:end], in_quotes)
+            position = end
             if not in_quotes and offset + end < size:
                 yield offset + end
                 target = ((offset + end) // step + 1) * step
@@ -359,6 +390,7 @@ class Records:
             self.suspicions.update((each.kind, each) for each in table.suspicions)
 
     def suspect(self, kind: str, index: int, text: str) -> None:
+        """Note a suspicion about the line `index` of the range, unless there is already one of this kind."""
         self.suspicions.setdefault(kind, Suspicion(kind, self._source, index, text))
 
     def __iter__(self) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -367,8 +399,8 @@ class Records:
         above = 0 if source.start else table.body_start
         reader = table.dialect.reader(islice(_lines_of(source), above, None))
         names: tuple[Any, ...] = table.names
-        width = -1 if None in names else len(names)
-        doubtful_starts = {"", names[0]}
+        width = -1 if None in names else len(names)  # with a nameless column, every row takes the slow path
+        doubtful_starts = {"", names[0]}  # such a row may be blank, or repeat the header
         index = above
         try:
             for fields in reader:
@@ -429,7 +461,10 @@ class Records:
         return record
 
     def _check_quoted_line_ends(self, fields: list[str], index: int) -> None:
-        """Many TSV files have no quoting. In those, two stray quotes would join the rows between them."""
+        """Note a suspicion if a quoted field of a TSV file encloses whole rows.
+
+        Many TSV files have no quoting. In those, two stray quotes would join the rows between them.
+        """
         dialect = self._table.dialect
         if dialect.delimiter == "\t" and dialect.quoted is None:
             lines = [line for line in "\t".join(fields).split("\n") if line]

@@ -43,7 +43,11 @@ class _NewFile(io.FileIO):
 
 
 def create(path: Path) -> io.BufferedWriter:
-    """Create a file for writing. Raises: StorageError, as do the writes."""
+    """Create a file for writing.
+
+    Raises:
+        StorageError: The file cannot be created. A failed write raises the same error.
+    """
     with reporting("create", path):
         return io.BufferedWriter(_NewFile(path, "x"), 1 << 16)
 
@@ -68,7 +72,11 @@ def write_block(file: BinaryIO, data: bytes) -> None:
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:
-    """Raises: OSError, if the file ends early."""
+    """Read `size` bytes.
+
+    Raises:
+        OSError: The file ends early.
+    """
     data = file.read(size)
     if len(data) < size:
         raise OSError("the file is shorter than when it was written")

@@ -17,7 +17,12 @@ Fold = Callable[[Any, Any], Any]
 
 
 def fold_values(fold: Fold, values: Sequence[Any]) -> Any:
-    """Fold at least one value, keeping their order. `fold` may change them. Raises: WrongType, and what `fold` does."""
+    """Fold at least one value, keeping their order. `fold` may change them.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        Exception: `fold` has raised it.
+    """
     while len(values) > FAN_IN and type(values) is list:
         values = [fold_values(fold, values[start : start + FAN_IN]) for start in range(0, len(values), FAN_IN)]
     remaining = iter(values)
@@ -36,7 +41,10 @@ def fold_values(fold: Fold, values: Sequence[Any]) -> Any:
 def check_associative(fold: Fold, x: Any, y: Any) -> None:
     """Try both ways to fold x, y and y, if they are numbers or tuples of numbers.
 
-    That exposes a counter such as `lambda count, _: count + 1`, and a mean of two. Raises: InvalidInput.
+    That exposes a counter such as `lambda count, _: count + 1`, and a mean of two.
+
+    Raises:
+        InvalidInput: The input is invalid.
     """
     if not _numbers(x) or not _numbers(y):
         return

@@ -49,7 +49,7 @@ Reducer = Callable[[Any, Any], Any]
 
 
 class Mapped(NamedTuple):
-    """The value of a map task."""
+    """The result of a map task: the size of its input, its duration, and its doubts about the input."""
 
     size: int
     seconds: float
@@ -57,7 +57,7 @@ class Mapped(NamedTuple):
 
 
 class Reduced(NamedTuple):
-    """The value of a reduce task. Each block of its `results` is a list of keys and a list of packed values."""
+    """The result of a reduce task. Each block of its `results` is a list of keys and a list of packed values."""
 
     partition: int
     keys: int
@@ -65,6 +65,8 @@ class Reduced(NamedTuple):
 
 
 class FunctionJob(Job):
+    """A job whose steps are Python functions. It has a `reducer`, a `fold` or both; a `fold` excludes `combine`."""
+
     sort_key = itemgetter(0)
     record_size = itemgetter(1)  # type: ignore[assignment]
 
@@ -78,6 +80,7 @@ class FunctionJob(Job):
         self.fold = fold
 
     def map(self, split: Any, task: Task) -> Mapped:
+        """Run a map task: call the mapper for each item of the split, and spill the pairs to the shuffle."""
         began = time.monotonic()
         buffer = _MapBuffer(self, task)
         suspicions: dict[Suspicion, None] = {}
@@ -98,11 +101,15 @@ class FunctionJob(Job):
         return Mapped(split.size, time.monotonic() - began, tuple(suspicions))
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced:
+        """Run a reduce task: fold and reduce the values of each key, and write the results to a file in blocks."""
         path, file = task.create(task.layout.results, "result")
-        fold, reducer, output = self.fold, self.reducer, task.output
+        fold = self.fold
+        reducer = self.reducer
+        output = task.output
         keys: list[Any] = []
         results: list[Any] = []
-        count, room = 0, files.BLOCK_BYTES
+        count = 0  # the keys of the blocks that are written
+        room = files.BLOCK_BYTES
         for key_length, key, values in _groups(batches, task):
             if fold is not None and len(values) > 1:
                 try:
@@ -125,7 +132,10 @@ class FunctionJob(Job):
             room -= 2 * VALUE_BYTES + key_length
             if room < 0:
                 files.write_block(file, task.codec.dumps_block((keys, results)))
-                keys, results, count, room = [], [], count + len(keys), files.BLOCK_BYTES
+                count += len(keys)
+                keys = []
+                results = []
+                room = files.BLOCK_BYTES
         files.write_block(file, task.codec.dumps_block((keys, results)))
         return Reduced(task.number, count + len(keys), Extent(str(path), 0, file.tell()))
 
@@ -148,9 +158,14 @@ class _MapBuffer:
 
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
-        mapper, groups, room, dumps = self._mapper, self._groups, self._room, self._task.codec.dumps
-        fold, find, add_encoded = self._fold, groups.get, self._encoded_keys.append
-        is_folding, last_small = self._is_folding, None
+        mapper = self._mapper
+        groups = self._groups
+        room = self._room
+        dumps = self._task.codec.dumps
+        fold = self._fold
+        find, add_encoded = groups.get, self._encoded_keys.append
+        is_folding = self._is_folding
+        last_small = None
         position = 0
         try:
             for position, item in enumerate(items):  # noqa: B007
@@ -176,7 +191,8 @@ class _MapBuffer:
                             room -= VALUE_BYTES + len(value)
                             if is_folding:
                                 self._pack_running_values()
-                            self._has_sized_values, self._is_folding, is_folding = True, False, False
+                            self._has_sized_values = True
+                            self._is_folding = is_folding = False
                     try:
                         values = find(key, _ABSENT)
                     except TypeError:  # not hashable
@@ -186,7 +202,8 @@ class _MapBuffer:
                         if type(key) is str:
                             room -= KEY_BYTES + KEY_WEIGHT * len(key)
                         else:
-                            add_encoded(encoded := encode_key(key))
+                            encoded = encode_key(key)
+                            add_encoded(encoded)
                             room -= KEY_BYTES + KEY_WEIGHT * len(encoded)
                         groups[key] = value
                     elif is_folding:
@@ -209,13 +226,18 @@ class _MapBuffer:
         self._room = room - REFERENCE_BYTES * len(items)  # so running values that grow are measured now and then
 
     def _pack(self, value: Any) -> Any:
+        """Pack a value. The first one that is not a small number ends the folding of running values."""
         packed = pack(value, self._task.codec)
         if type(packed) is str or type(packed) is bytes:
-            self._has_sized_values, self._is_folding = True, False
+            self._has_sized_values = True
+            self._is_folding = False
         return packed
 
     def _pack_running_values(self) -> None:
-        """Small numbers stay as they are. After any other result of the fold, values are collected in lists."""
+        """Pack the running values of the fold, and try whether the fold is associative.
+
+        Small numbers stay as they are. After any other result of the fold, values are collected in lists.
+        """
         assert self._fold is not None
         for key, value in self._groups.items():
             if type(value) is not int or value.bit_length() > SMALL_BITS:
@@ -224,6 +246,7 @@ class _MapBuffer:
         check_associative(self._fold, running, self._last_small or running)
 
     def _fold_list(self, key: Any, values: Sequence[Any]) -> Any:
+        """Combine a key's list of values with the fold. The first list also tests that the fold is associative."""
         assert self._fold is not None
         if not self._has_tried_list:
             self._has_tried_list = True
@@ -243,10 +266,12 @@ class _MapBuffer:
         return job.BUFFER_BYTES
 
     def _encode_keys(self) -> list[bytes]:
+        """Return the encoded form of each key, in the order of `_groups`."""
         others = iter(self._encoded_keys)
         return [key.encode("utf-8", "surrogatepass") if type(key) is str else next(others) for key in self._groups]
 
     def _record_sizes(self, encoded_keys: list[bytes]) -> list[int]:
+        """Estimate the memory of each key with its values, in the order of `_groups`."""
         groups = self._groups.values()
         sizes = [
             KEY_BYTES + KEY_WEIGHT * length + (VALUE_BYTES * len(values) if type(values) is list else 0)
@@ -258,7 +283,9 @@ class _MapBuffer:
         return list(map(add, sizes, lengths))
 
     def combine(self) -> None:
-        combine, codec = self._combine, self._task.codec
+        """Shrink each key's list of values with the combiner or the fold, if the job has one."""
+        combine = self._combine
+        codec = self._task.codec
         if self._is_folding:
             self._pack_running_values()
             return
@@ -278,6 +305,7 @@ class _MapBuffer:
                 self._groups[key] = value
 
     def spill(self) -> None:
+        """Hand the buffer's records to the shuffle by partition, and empty it. A long list becomes several records."""
         partitions = self._task.partitions
         by_partition: list[Records] = [[] for _ in range(partitions)]
         encoded_keys = self._encode_keys()
@@ -302,7 +330,8 @@ def _combine_in_parts(combine: Reducer, key: Any, values: list[Any], codec: Code
         count = max(2, len(values) * PICKLES_BYTES_MAX // size)
         parts = (values[start : start + count] for start in range(0, len(values), count))
         values = [pack(combine(key, unpack(part)), codec) for part in parts]
-        size, size_before = sum(map(length_hint, values)), size
+        size_before = size
+        size = sum(map(length_hint, values))
         if size > 0.75 * size_before:
             return values
     return pack(combine(key, unpack(values)), codec)
@@ -329,7 +358,9 @@ def _check_pair(pair: Any) -> None:
 
 def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[int, Any, Sequence[Any]]]:
     """Join sorted records, and yield (length of the key, key, values). Stored values last until the next group."""
-    current, current_key, group_size = None, None, 0
+    current = None  # the encoded key of the group
+    current_key = None
+    group_size = 0
     group: list[Any] = []
     stored: StoredValues | None = None
     try:
@@ -344,7 +375,10 @@ def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[int, Any, 
                     if stored is not None:
                         stored.remove_file()
                     current_key = encoded.decode("utf-8", "surrogatepass") if type(key) is str else key
-                    current, group_size, group, stored = encoded, size, values, None
+                    current = encoded
+                    group_size = size
+                    group = values
+                    stored = None
                     continue
                 group += values
                 group_size += size

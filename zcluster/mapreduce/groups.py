@@ -25,7 +25,11 @@ SMALL_TYPES: Final = frozenset((float, bool, type(None)))
 
 
 def pack(value: Any, codec: Codec) -> Any:
-    """Raises: Unpicklable."""
+    """Return a small number or a string as it is, and any other value pickled.
+
+    Raises:
+        Unpicklable: The value cannot be pickled.
+    """
     kind = type(value)
     if (kind is int and value.bit_length() <= SMALL_BITS) or kind is str or kind in SMALL_TYPES:
         return value

@@ -47,7 +47,11 @@ _OTHER_SUFFIXES: Final = (".br", ".deflate", ".lz4", ".lzma", ".snappy")
 
 # -- finding ----------------------------------------------------------------------------------------------------------
 def local_path(location: str) -> str:
-    """Return the path of a path or a `file:` URI. Raises: InvalidInput, for any other URI."""
+    """Return the path of a path or a `file:` URI.
+
+    Raises:
+        InvalidInput: Raised for any other URI.
+    """
     if location.startswith(("file:///", "file://localhost/")):
         return "/" + location.split("/", 3)[3]
     if "://" in location:
@@ -62,7 +66,9 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = (".",), required: bool
 
     Args:
         hidden: prefixes of the names that wildcards do not match.
-    Raises: InvalidInput, if there is none and one is `required`, or if a directory cannot be listed.
+
+    Raises:
+        InvalidInput: If there is none and one is `required`, or if a directory cannot be listed.
     """
     if not pattern or "\0" in pattern:
         raise InvalidInput(f"{pattern!r} is not a path")
@@ -152,7 +158,8 @@ class InputFile(NamedTuple):
     def chunks(self, start: int, end: int) -> Iterator[bytes]:
         """Yield the bytes from `start` to `end`, or all decompressed bytes of a compressed file.
 
-        Raises: InvalidInput, if the file has changed, is gone or is damaged.
+        Raises:
+            InvalidInput: If the file has changed, is gone or is damaged.
         """
         with _reading(self.path), _open(self.path) as descriptor:
             self._check_unchanged(descriptor)
@@ -188,7 +195,11 @@ class InputFile(NamedTuple):
 
 
 def snapshot(path: str) -> InputFile:
-    """Record the present state of a file. Raises: InvalidInput, if it cannot be read or has an unsupported format."""
+    """Record the present state of a file.
+
+    Raises:
+        InvalidInput: If it cannot be read or has an unsupported format.
+    """
     with _reading(path), _open(path) as descriptor:
         head = os.pread(descriptor, SAMPLE_BYTES, 0)
         status = os.fstat(descriptor)

@@ -67,7 +67,11 @@ class Layout(NamedTuple):
     staging: Path | None
 
     def check(self) -> None:
-        """Check that this process can use the directories. Raises: StorageError."""
+        """Check that this process can use the directories.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         for kind, path in (("scratch", self.results), ("output", self.staging)):
             if path is not None and not os.access(path, os.W_OK | os.X_OK):
                 raise StorageError(

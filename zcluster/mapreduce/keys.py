@@ -30,7 +30,11 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def encode_key(key: Any) -> bytes:
-    """Encode a key. A string is its UTF-8; everything else starts with 0xff, which UTF-8 lacks. Raises: WrongType."""
+    """Encode a key. A string is its UTF-8; everything else starts with 0xff, which UTF-8 lacks.
+
+    Raises:
+        WrongType: A value has the wrong type.
+    """
     kind = type(key)
     if kind is str:
         return key.encode("utf-8", "surrogatepass")  # type: ignore[no-any-return]

@@ -54,20 +54,29 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
             file through a symbolic link includes it once.
         encoding: of the files that have no byte-order mark.
         errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
-    Raises: InvalidInput (a path or pattern matches no file, or the encoding is unknown), WrongType.
+
+    Raises:
+        InvalidInput: A path or pattern matches no file, or the encoding is unknown.
+        WrongType: A value has the wrong type.
     """
     return choose_files("lines()", paths, encoding, errors)
 
 
 def choose_files(caller: str, paths: Sequence[PathName | Iterable[PathName]], encoding: str, errors: str) -> Lines:
-    """Check the arguments that `lines` and `rows` share, and find the files. Raises: InvalidInput, WrongType."""
+    """Check the arguments that `lines` and `rows` share, and find the files.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+    """
     if any(hasattr(each, "readline") for each in paths):
         raise WrongType(f"{caller} takes the path of a file, not the open file")
-    patterns = [
-        pattern
-        for each in paths
-        for pattern in (each if isinstance(each, Iterable) and not isinstance(each, str | bytes) else [each])
-    ]
+    patterns: list[Any] = []
+    for each in paths:
+        if isinstance(each, Iterable) and not isinstance(each, str | bytes):
+            patterns.extend(each)
+        else:
+            patterns.append(each)
     if not patterns:
         raise InvalidInput(f"{caller} needs at least one path or pattern")
     for pattern in patterns:
@@ -79,7 +88,9 @@ def choose_files(caller: str, paths: Sequence[PathName | Iterable[PathName]], en
     except LookupError as error:
         raise InvalidInput(str(error)) from None
     codec = codecs.lookup(encoding).name
-    files = [file for pattern in patterns for file in find_files(local_path(os.fsdecode(pattern)))]
+    files: list[str] = []
+    for pattern in patterns:
+        files.extend(find_files(local_path(os.fsdecode(pattern))))
     return Lines(files, _WITHOUT_MARK.get(codec, codec), errors, caller)
 
 
@@ -88,6 +99,7 @@ class Lines:
 
     Args:
         caller: the function to which errors advise passing `encoding=`; None for the command line.
+
     Attributes:
         paths: the absolute paths of the files.
     """
@@ -101,14 +113,20 @@ class Lines:
         self._caller = caller
 
     def __repr__(self) -> str:
-        return f"<lines of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
+        if len(self.paths) == 1:
+            return f"<lines of {self.paths[0]}>"
+        return f"<lines of {plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[str]:
         return chain.from_iterable(block.lines for each in self.files() for block in each.blocks())
 
     @property
     def size(self) -> int:
-        """The estimated number of bytes to read, in the unit of `splits`. Raises: InvalidInput."""
+        """The estimated number of bytes to read, in the unit of `splits`.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         return sum(each.size for each in self.files())
 
     def files(self) -> Iterator[FileRange]:
@@ -117,7 +135,8 @@ class Lines:
             yield FileRange(file, 0, file.size, self._encoding, self._errors, self._caller)
 
     def ranges(self, size: int) -> Iterator[FileRange]:
-        return (each for file in self.files() for each in file.cut(size))
+        """Cut each file into ranges of at most `size` bytes, if it can be divided."""
+        return chain.from_iterable(file.cut(size) for file in self.files())
 
     def splits(self, size: int) -> list[Split]:
         """Divide the lines into splits of about `size` bytes: large files are cut, and small ones share a split."""
@@ -142,7 +161,8 @@ def group_ranges(ranges: Iterable[Range], size: int) -> Iterator[Split]:
     for each in ranges:
         if group and each.size > room:
             yield Split(tuple(group))
-            group, room = [], size
+            group = []
+            room = size
         group.append(each)
         room -= each.size
     if group:
@@ -160,10 +180,16 @@ class Split(NamedTuple):
 
     def describe(self) -> str:
         others = len(self.ranges) - 1
-        return self.ranges[0].describe() + (f" and {plural(others, 'other file')}" if others else "")
+        if not others:
+            return self.ranges[0].describe()
+        return f"{self.ranges[0].describe()} and {plural(others, 'other file')}"
 
     def blocks(self) -> Iterator[Any]:
-        """Raises: InvalidInput, which names the file, and the line if it does not decode."""
+        """Yield the blocks of all ranges, in order.
+
+        Raises:
+            InvalidInput: A file cannot be read. The message names it, and the line if that does not decode.
+        """
         return chain.from_iterable(each.blocks() for each in self.ranges)
 
 
@@ -204,14 +230,20 @@ class FileRange(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The sizes of a file's ranges add up to that of the whole file, however it is cut."""
-        open_cost = 0 if self.start else OPEN_COST_BYTES
-        return (self.end - self.start) * (COMPRESSION_RATIO if self.file.compression else 1) + open_cost
+        """The estimated work of reading the range, in bytes. The ranges of a file add up to the same, however cut."""
+        size = self.end - self.start
+        if self.file.compression:
+            size *= COMPRESSION_RATIO
+        if not self.start:
+            size += OPEN_COST_BYTES
+        return size
 
     def cut(self, size: int) -> list[FileRange]:
         """Cut a whole file into equal ranges of at most `size` bytes, if it can be divided."""
         encoding, _ = _choose_encoding(self.file.start, self.encoding)
-        count = 1 if self.file.compression or not _cuts_at_line_feeds(encoding) else max(1, -(-self.end // size))
+        count = 1
+        if not self.file.compression and _cuts_at_line_feeds(encoding):
+            count = max(1, -(-self.end // size))  # rounded up
         borders = (self.end * number // count for number in range(count + 1))
         return [self._replace(start=start, end=end) for start, end in pairwise(borders)]
 
@@ -222,11 +254,16 @@ class FileRange(NamedTuple):
         return character.isascii() and (encoding == "utf-8" or is_single_byte or character in "\t ,;")
 
     def describe(self) -> str:
-        whole = self.end - self.start == self.file.size
-        return self.file.path if whole else f"{self.file.path}, bytes {self.start:,} to {self.end:,}"
+        if self.end - self.start == self.file.size:
+            return self.file.path
+        return f"{self.file.path}, bytes {self.start:,} to {self.end:,}"
 
     def blocks(self) -> Iterator[Block]:
-        """Yield the decoded lines. Raises: InvalidInput."""
+        """Yield the decoded lines.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         count = 0
         try:
             encoding, errors, blocks = self._read()
@@ -247,7 +284,8 @@ class FileRange(NamedTuple):
     def byte_blocks(self) -> Iterator[bytes]:
         """Yield blocks of whole lines, each ending in LF, undecoded. UTF-16 and UTF-32 are converted to UTF-8.
 
-        Raises: InvalidInput.
+        Raises:
+            InvalidInput: The input is invalid.
         """
         count = 0
         try:
@@ -261,8 +299,11 @@ class FileRange(NamedTuple):
         """Yield the lines of a whole, divisible file after the first `skip`, in unchanged blocks with their offsets."""
         _, offset = _choose_encoding(self.file.start, self.encoding)
         for block in _regroup(self.file.chunks(offset, self.end)):
-            skipped = block.splitlines(keepends=True)[:skip] if skip else []
-            skip, length = skip - len(skipped), sum(map(len, skipped))
+            length = 0  # of the lines to skip in this block
+            if skip:
+                skipped = block.splitlines(keepends=True)[:skip]
+                skip -= len(skipped)
+                length = sum(map(len, skipped))
             if length < len(block):
                 yield offset + length, block[length:]
             offset += len(block)
@@ -270,8 +311,10 @@ class FileRange(NamedTuple):
     def locate(self, index: int) -> str:
         """Name the file and the line number of this range's line `index`."""
         try:
-            before = self._replace(start=0, end=self.start).byte_blocks() if self.start else ()
-            number = sum(data.count(b"\n") for data in before) + index + 1
+            number = index + 1
+            if self.start:
+                before = self._replace(start=0, end=self.start)
+                number += sum(data.count(b"\n") for data in before.byte_blocks())
         except InvalidInput:  # the file has changed; the error that is being reported matters more
             return f"{self.file.path}, line {index + 1} after byte {self.start}"
         return f"{self.file.path}, line {number}"
@@ -279,15 +322,21 @@ class FileRange(NamedTuple):
     def _read(self) -> tuple[str, str, Iterator[bytes]]:
         """Return the encoding and the error handler that decode the blocks, and the blocks."""
         start = self._next_line_start(self.start, self.end)
-        end = self._next_line_start(self.end, self.file.size) if start < self.end else start
+        end = start
+        if start < self.end:
+            end = self._next_line_start(self.end, self.file.size)
         chunks = self.file.chunks(start, end)
         head = next(chunks, b"")
         is_whole = not start and end == self.file.size
-        file_head = head if is_whole else b"".join(self.file.chunks(0, min(self.file.size, _HEAD_BYTES)))
+        file_head = head
+        if not is_whole:
+            file_head = b"".join(self.file.chunks(0, min(self.file.size, _HEAD_BYTES)))
         encoding, mark_length = _choose_encoding(file_head, self.encoding)
         if encoding == "utf-8" and not mark_length:
             self._refuse_wide_encoding(file_head[:_HEAD_BYTES])
-        chunks = chain([head if start else head[mark_length:]], chunks)
+        if not start:
+            head = head[mark_length:]
+        chunks = chain([head], chunks)
         if _cuts_at_line_feeds(encoding):
             return encoding, self.errors, whole_lines(chunks)
         return "utf-8", "surrogatepass", whole_lines(_to_utf8(chunks, encoding, self.errors))
@@ -304,7 +353,9 @@ class FileRange(NamedTuple):
         return limit
 
     def _refuse_wide_encoding(self, head: bytes) -> None:
-        if encoding := _wide_encoding(head):
+        """Raise InvalidInput if a file that is read as UTF-8 seems to be UTF-16 or UTF-32."""
+        encoding = _wide_encoding(head)
+        if encoding:
             advice = f'pass encoding="{encoding}" to {self.caller}'
             if self.caller is None:
                 advice = f"convert it with: iconv -f {encoding[:6].upper()}{encoding[7:].upper()} -t UTF-8"
@@ -313,9 +364,9 @@ class FileRange(NamedTuple):
     def _undecodable(self, failure: _DecodingFailed, index: int) -> InvalidInput:
         error = failure.__cause__
         assert isinstance(error, UnicodeDecodeError)
-        advice = (
-            f'pass the file\'s encoding= or errors="replace" to {self.caller}' if self.caller else "repair the file"
-        )
+        advice = "repair the file"
+        if self.caller:
+            advice = f'pass the file\'s encoding= or errors="replace" to {self.caller}'
         return InvalidInput(
             f"{self.locate(index)}: {error.object[error.start : error.end]!r} is not valid {error.encoding} "
             f"({error.reason}); {advice}"
@@ -346,7 +397,10 @@ def _wide_encoding(head: bytes) -> str | None:
 
 def _choose_encoding(head: bytes, default: str) -> tuple[str, int]:
     """Return the encoding of a text that begins with `head`, and the length of its byte-order mark."""
-    return next(((name, len(mark)) for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), (default, 0))
+    for mark, name in _BYTE_ORDER_MARKS.items():
+        if head.startswith(mark):
+            return name, len(mark)
+    return default, 0
 
 
 def _cuts_at_line_feeds(encoding: str) -> bool:
@@ -369,7 +423,10 @@ def _to_utf8(chunks: Iterable[bytes], encoding: str, errors: str) -> Iterator[by
 def whole_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Regroup chunks into blocks of whole lines, and end every line in LF."""
     for block in map(_with_line_feeds, _regroup(chunks)):
-        yield block if block.endswith(b"\n") else block + b"\n"
+        if block.endswith(b"\n"):
+            yield block
+        else:
+            yield block + b"\n"
 
 
 def _regroup(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -380,13 +437,17 @@ def _regroup(chunks: Iterable[bytes]) -> Iterator[bytes]:
         cut = chunk.rfind(b"\r", cut, -1) + 1 or cut  # a CR at the very end may be half of a CRLF
         if cut:
             pending.append(chunk[:cut])
-            block, pending = b"".join(pending), []
+            block = b"".join(pending)
+            pending = []
             yield block
         pending.append(chunk[cut:])
-    if rest := b"".join(pending):
+    rest = b"".join(pending)
+    if rest:
         yield rest
 
 
 def _with_line_feeds(data: bytes) -> bytes:
     """Replace CRLF and CR by LF."""
-    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
+    if b"\r" not in data:
+        return data
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")

@@ -21,7 +21,12 @@ SUCCESS: Final = "_SUCCESS"
 
 
 class Output:
-    """An output directory that does not exist yet. Raises: Conflict, if it does; StorageError."""
+    """An output directory that does not exist yet.
+
+    Raises:
+        Conflict: The directory exists.
+        StorageError: Stored data cannot be read or written.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -30,7 +35,12 @@ class Output:
         self.staging = Scratch(next(parent for parent in path.parents if os.path.lexists(parent)))
 
     def commit(self, parts: Sequence[Path], suffix: str) -> None:
-        """Publish these synced files as part-00000 and so on, followed by `suffix`. Raises: Conflict, StorageError."""
+        """Publish these synced files as part-00000 and so on, followed by `suffix`.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+            StorageError: Stored data cannot be read or written.
+        """
         whole = self.staging.path / "whole"
         with files.reporting("create", self.path):
             whole.mkdir()

@@ -61,7 +61,10 @@ def rows(
         quoted: False if double quotes are ordinary characters, as in many TSV files. True if they certainly are not.
         drop_totals: True leaves out the rows at the end of a file whose first field is "Total", "Totals", "Grand total"
             or "Sum". Unless it is False, any other row like a total among the last ten gives a warning.
-    Raises: InvalidInput (a path or pattern matches no file, or an argument has a wrong value), WrongType.
+
+    Raises:
+        InvalidInput: A path or pattern matches no file, or an argument has a wrong value.
+        WrongType: A value has the wrong type.
     """
     if delimiter is not None and (not isinstance(delimiter, str) or len(delimiter) != 1 or delimiter in '"\r\n'):
         raise InvalidInput(f"delimiter must be one character other than a quote or a line end, not {delimiter!r}")
@@ -76,7 +79,9 @@ def rows(
 
 
 def _checked_columns(columns: object) -> tuple[str, ...]:
-    names = tuple(columns) if isinstance(columns, Iterable) and not isinstance(columns, str | set | frozenset) else None
+    names = None
+    if isinstance(columns, Iterable) and not isinstance(columns, str | set | frozenset):  # a set has no order
+        names = tuple(columns)
     if names is None or not all(isinstance(name, str) for name in names):
         raise WrongType(f"columns must be a list of strings, not {short_repr(columns)}")
     if not names or len(set(names)) < len(names):
@@ -109,12 +114,15 @@ class Rows:
         self._options = options
 
     def __repr__(self) -> str:
-        return f"<rows of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
+        if len(self.paths) == 1:
+            return f"<rows of {self.paths[0]}>"
+        return f"<rows of {plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[Row]:
         return chain.from_iterable(self._reported_blocks())
 
     def _reported_blocks(self) -> Iterator[list[Row]]:
+        """Yield the records of each block, after warning of the block's suspicions."""
         reporter = Reporter()
         for file in self._lines.files():
             for block in RowRange(file, self._options).blocks():
@@ -123,24 +131,38 @@ class Rows:
 
     @property
     def size(self) -> int:
-        """The estimated number of bytes to read, in the unit of `splits`. Raises: InvalidInput."""
+        """The estimated number of bytes to read, in the unit of `splits`.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         return self._lines.size
 
     def splits(self, size: int) -> Iterator[Split]:
         """Take a snapshot of each file now, and divide the records into splits of about `size` bytes on demand."""
         files = list(self._lines.files())
-        return group_ranges((each for file in files for each in self._cut(file, size)), size)
+        ranges = chain.from_iterable(self._cut(file, size) for file in files)
+        return group_ranges(ranges, size)
 
     def _cut(self, file: FileRange, size: int) -> Iterator[RowRange]:
-        options, parts = self._options, file.cut(size)
-        if len(parts) > 1 and _is_json(file, options):
-            body_offset = next(file.raw_blocks(options.skip or 0), (file.end, b""))[0]
-            table, ends = None, iter([part.start for part in parts if part.start > body_offset])
-        elif len(parts) > 1 and (table := read_table(file, options)) and _is_divisible(file, table):
-            ends = record_ends(file, table, -(-file.end // len(parts)))
-        else:
+        """Cut a file between records into ranges of about `size` bytes. One that cannot be divided is one range."""
+        options = self._options
+        parts = file.cut(size)
+        if len(parts) <= 1:
             yield RowRange(file, options)
             return
+        table = None
+        ends: Iterable[int]
+        if _is_json(file, options):  # every line is a record, so any cut below the skipped lines will do
+            body_offset, _ = next(file.raw_blocks(options.skip or 0), (file.end, b""))
+            ends = [part.start for part in parts if part.start > body_offset]
+        else:
+            table = read_table(file, options)
+            if table is None or not _is_divisible(file, table):
+                yield RowRange(file, options)
+                return
+            step = -(-file.end // len(parts))  # rounded up
+            ends = record_ends(file, table, step)
         for start, end in pairwise(chain([0], ends, [file.end])):
             yield RowRange(file._replace(start=start, end=end), options, table, is_json=table is None)
 
@@ -166,12 +188,22 @@ class RowRange(NamedTuple):
         return self.source.describe()
 
     def blocks(self) -> Iterator[RowBlock]:
-        """Raises: InvalidInput, which names the file and the line."""
-        source, options = self.source, self.options
+        """Yield the records of the range, in blocks.
+
+        Raises:
+            InvalidInput: A record cannot be read. The message names the file and the line.
+        """
+        source = self.source
+        options = self.options
         if self.is_json or (self.table is None and _is_json(source, options)):
-            return _json_blocks(source, 0 if source.start else options.skip or 0, options.comments)
+            skip = 0
+            if not source.start:
+                skip = options.skip or 0
+            return _json_blocks(source, skip, options.comments)
         table = self.table or read_table(source, options)
-        return iter(()) if table is None else _delimited_blocks(source, table, options.drop_totals)
+        if table is None:
+            return iter(())
+        return _delimited_blocks(source, table, options.drop_totals)
 
 
 class RowBlock(NamedTuple):
@@ -227,7 +259,8 @@ def _handle_totals(block: RowBlock, table: Table, records: Records, drop: bool) 
             block.line_indexes.pop()
     for row, index in zip(block.items[first_near:], block.line_indexes[first_near:], strict=True):
         fields = list(row.values())
-        if label := label_like_a_total(fields):
+        label = label_like_a_total(fields)
+        if label:
             advice = "skip it in your code"
             if is_labelled_total(fields) and not drop:
                 advice = "pass drop_totals=True"
@@ -253,6 +286,7 @@ def _is_json(file: FileRange, options: Options) -> bool:
 
 
 def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Iterator[RowBlock]:
+    """Yield the objects of a range of JSON Lines, without blank lines, comments and the first `skip` lines."""
     decode = msgspec.json.Decoder(dict).decode
     for lines in source.blocks():
         block = RowBlock([], [], source)
@@ -271,7 +305,11 @@ def _json_blocks(source: FileRange, skip: int, comments: tuple[str, ...]) -> Ite
 
 
 def _parse_leniently(line: str, source: FileRange, index: int) -> Row:
-    """Accept what Python's `json` writes beyond the standard, such as NaN. Raises: InvalidInput."""
+    """Accept what Python's `json` writes beyond the standard, such as NaN.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     try:
         value = json.loads(line)
     except json.JSONDecodeError as error:

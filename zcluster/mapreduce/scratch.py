@@ -47,7 +47,11 @@ def default_place() -> Path:
 
 
 class Scratch:
-    """A new private directory in `place`. Raises: StorageError."""
+    """A new private directory in `place`.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
+    """
 
     def __init__(self, place: Path) -> None:
         _remove_leftovers(place)

@@ -17,7 +17,11 @@ from zcluster.errors import WrongType
 
 
 def _simplified(value: Any) -> Any:
-    """Convert a value that JSON lacks. Raises: TypeError."""
+    """Convert a value that JSON lacks.
+
+    Raises:
+        TypeError: The value has no form in JSON.
+    """
     kind = type(value)
     if isinstance(value, date | time):
         return value.isoformat()
@@ -44,7 +48,11 @@ _encode: Final = json.JSONEncoder(ensure_ascii=False, default=_simplified).encod
 
 
 def format_line(key: Any, value: Any) -> bytes:
-    """Raises: WrongType."""
+    """Return the line of a part file for a key and its result: both as JSON, with a tab between.
+
+    Raises:
+        WrongType: The key or the result has no form in JSON.
+    """
     try:
         line = f"{key if type(key) is int else _encode(key)}\t{value if type(value) is int else _encode(value)}\n"
     except (TypeError, ValueError) as error:

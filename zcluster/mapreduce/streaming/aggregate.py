@@ -54,7 +54,11 @@ _FUNCTIONS: Final[dict[bytes, Callable[[Iterable[bytes]], bytes]]] = {
 
 
 def aggregate(records: Iterable[Record]) -> Iterator[Record]:
-    """Reduce sorted records. Raises: JobFailed, if a key names no function or a value does not suit it."""
+    """Reduce sorted records.
+
+    Raises:
+        JobFailed: If a key names no function or a value does not suit it.
+    """
     for key, group in groupby(records, itemgetter(0)):
         function, colon, name = key.partition(b":")
         if not colon or function not in _FUNCTIONS:

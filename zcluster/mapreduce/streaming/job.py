@@ -1,4 +1,4 @@
-"""The map and reduce steps of a streaming job."""
+"""The map and reduce steps of a streaming job, which are commands as in Hadoop Streaming."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SUFFIXES: Final = {"GzipCodec": ".gz", "BZip2Codec": ".bz2"}
 
 
 class Report(NamedTuple):
-    """The value of a task. `name` is like "map 3"; `records` are those that the mapper or reducer wrote."""
+    """The result of a task. `name` is like "map 3"; `records` counts those that the mapper or reducer wrote."""
 
     name: str
     records: int
@@ -53,23 +53,28 @@ class Surroundings(NamedTuple):
 
 
 class StreamingJob(Job):
-    """A job whose steps are commands; a step without one passes its records on. Raises: InvalidInput."""
+    """A job whose steps are commands; a step without one passes its records on.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
 
     surroundings: Surroundings
     """Set before the job is submitted."""
 
     def __init__(self, mapper: str | None, combiner: str | None, reducer: str | None, properties: Properties) -> None:
-        self.partitions = 0 if reducer == "NONE" else properties.number(names.REDUCES, 1)
+        self.partitions = 0
+        if reducer != "NONE":
+            self.partitions = properties.number(names.REDUCES, 1)
         self.aggregates = reducer is not None and reducer.lower() == "aggregate"
         # Hadoop runs no combiner without a reduce step, and `aggregate` replaces it.
-        texts = {"mapper": mapper} | ({"combiner": combiner, "reducer": reducer} if self.partitions else {})
-        self.commands = {
-            role: parse_command(role, text)
-            for role, text in texts.items()
-            if text is not None
-            and hadoop_class(text) not in ("IdentityMapper", "IdentityReducer")
-            and (role == "mapper" or not self.aggregates)
-        }
+        texts = {"mapper": mapper}
+        if self.partitions and not self.aggregates:
+            texts.update(combiner=combiner, reducer=reducer)
+        self.commands: dict[str, Command] = {}
+        for role, text in texts.items():
+            if text is not None and hadoop_class(text) not in ("IdentityMapper", "IdentityReducer"):
+                self.commands[role] = parse_command(role, text)
         self._exit_is_failure = properties.flag(names.EXIT_IS_FAILURE, True)
         self._reporter_prefix = os.fsencode(properties.values.get(names.REPORTER_PREFIX, "reporter:"))
         self._choose_formats(properties)
@@ -81,6 +86,8 @@ class StreamingJob(Job):
             self.suffix = _SUFFIXES[properties.java_class(names.CODEC, *_SUFFIXES)]
 
     def _choose_formats(self, properties: Properties) -> None:
+        """Read from the properties how each step's lines divide into a key and a value, and are joined again."""
+
         def line_format(separator: str, key_fields: str) -> LineFormat:
             return LineFormat(properties.separator(separator), properties.number(key_fields, 1, minimum=1))
 
@@ -100,6 +107,7 @@ class StreamingJob(Job):
             self._combine_format = self._map_format
 
     def _choose_key_fields(self, properties: Properties) -> None:
+        """Read from the properties which fields of a key choose its partition, and which its order."""
         separator = properties.separator(names.KEY_FIELD_SEPARATOR)
         self._partition_fields: KeyFields | None = None
         if properties.java_class(names.PARTITIONER, "HashPartitioner", "KeyFieldBasedPartitioner") != "HashPartitioner":
@@ -119,22 +127,29 @@ class StreamingJob(Job):
 
     # -- map ----------------------------------------------------------------------------------------------------------
     def map(self, split: FileRange, task: Task) -> Report:
+        """Run a map task: pipe the range through the mapper. Spill its records, or write them if none are reduced."""
         variables = {
             "mapreduce.map.input.file": split.file.path,
             "mapreduce.map.input.start": split.start,
             "mapreduce.map.input.length": split.end - split.start,
         }
         with self._launcher(task, "map", split.describe(), variables) as launcher, ExitStack() as running:
-            blocks, line_format = split.byte_blocks(), self._input_format or self._map_format
-            if mapper := self.commands.get("mapper"):
-                if keyed := self._input_format:
-                    blocks = (format_lines(keyed.parse(block), self._map_input_separator) for block in blocks)
-                blocks, line_format = whole_lines(running.enter_context(launcher.run(mapper, blocks))), self._map_format
+            blocks = split.byte_blocks()
+            input_format = self._input_format
+            line_format = input_format or self._map_format
+            mapper = self.commands.get("mapper")
+            if mapper:
+                if input_format:
+                    blocks = (format_lines(input_format.parse(block), self._map_input_separator) for block in blocks)
+                output = running.enter_context(launcher.run(mapper, blocks))
+                blocks = whole_lines(output)
+                line_format = self._map_format
             batches = map(line_format.parse, blocks)
             count = self._spill_all(batches, task, launcher) if task.partitions else self._write(batches, task)
         return Report(f"map {task.number}", count, launcher.messages)
 
     def _spill_all(self, batches: Iterable[list[Record]], task: Task, launcher: Launcher) -> int:
+        """Collect records, and spill them whenever the buffer is full and at the end. Return their number."""
         buffered: list[Record] = []
         count = size = 0
         for batch in batches:
@@ -144,36 +159,44 @@ class StreamingJob(Job):
             size += sum(map(len, chain.from_iterable(batch))) + len(batch) * RECORD_OVERHEAD_BYTES
             if size >= job.BUFFER_BYTES:
                 self._spill(buffered, task, launcher)
-                buffered, size = [], 0
+                buffered = []
+                size = 0
         self._spill(buffered, task, launcher)
         return count
 
     def _spill(self, records: list[Record], task: Task, launcher: Launcher) -> None:
+        """Divide records into partitions, run the combiner on each, and hand them to the shuffle."""
         by_partition = [records]
         if task.partitions > 1:
             by_partition = [[] for _ in range(task.partitions)]
             select = self._partition_fields.select if self._partition_fields else itemgetter(0)
             for record in records:
                 by_partition[partition_of(select(record), task.partitions)].append(record)
-        if combiner := self.commands.get("combiner"):
+        combiner = self.commands.get("combiner")
+        if combiner:
             by_partition = [self._combine(combiner, each, launcher) if each else [] for each in by_partition]
         task.spill(by_partition)
 
     def _combine(self, combiner: Command, records: list[Record], launcher: Launcher) -> list[Record]:
         records.sort(key=self.sort_key)
+        combined: list[Record] = []
         with launcher.run(combiner, self._reducer_input(_in_batches(records))) as output:
-            return [record for block in whole_lines(output) for record in self._combine_format.parse(block)]
+            for block in whole_lines(output):
+                combined += self._combine_format.parse(block)
+        return combined
 
     # -- reduce -------------------------------------------------------------------------------------------------------
     def reduce(self, batches: Iterator[list[Record]], task: Task) -> Report:
+        """Run a reduce task: pipe a partition's sorted records through the reducer, and write its part file."""
         with self._launcher(task, "reduce", f"partition {task.number}", {}) as launcher, ExitStack() as running:
             if self.aggregates:
                 batches = _in_batches(aggregate(chain.from_iterable(batches)))
-            elif "reducer" in self.commands and (first := next(batches, None)):
-                # Without input the reducer is not started, because Hadoop would discard its output.
-                blocks = self._reducer_input(chain([first], batches))
-                output = running.enter_context(launcher.run(self.commands["reducer"], blocks))
-                batches = map(self._reduce_format.parse, whole_lines(output))
+            elif "reducer" in self.commands:
+                first = next(batches, None)
+                if first:  # without input the reducer is not started, because Hadoop would discard its output
+                    blocks = self._reducer_input(chain([first], batches))
+                    output = running.enter_context(launcher.run(self.commands["reducer"], blocks))
+                    batches = map(self._reduce_format.parse, whole_lines(output))
             count = self._write(batches, task)
         return Report(f"reduce {task.number}", count, launcher.messages)
 
@@ -213,7 +236,8 @@ class StreamingJob(Job):
                 temporary = tempfile.TemporaryDirectory(dir=task.directory, ignore_cleanup_errors=True)
                 own = Path(cleanup.enter_context(temporary))
                 if is_private:
-                    shipped, directory = directory, own / "work"
+                    shipped = directory
+                    directory = own / "work"
                     directory.mkdir()
                     for path in shipped.iterdir():
                         (directory / path.name).symlink_to(path)

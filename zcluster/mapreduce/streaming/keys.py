@@ -91,7 +91,11 @@ class KeyFields(NamedTuple):
 
 
 def parse_key_fields(options: str, separator: bytes) -> KeyFields:
-    """Parse options like those of sort(1): `-k2,2nr -k1.3`, `-n`, `-r`. Raises: InvalidInput."""
+    """Parse options like those of sort(1): `-k2,2nr -k1.3`, `-n`, `-r`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     parts = []
     common_flags = ""
     position = 0

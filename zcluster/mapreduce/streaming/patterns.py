@@ -20,7 +20,11 @@ _TOKEN: Final = re.compile(r"\\.|\[[!^]?+\]?+(?:\\.|[^\]\\/])*\]|.", re.DOTALL)
 
 
 def find_inputs(argument: str) -> list[str]:
-    """Return the files of one --input. The name of an existing file is not a pattern. Raises: InvalidInput."""
+    """Return the files of one --input. The name of an existing file is not a pattern.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if os.path.lexists(argument):
         return find_files(argument)
     return [path for tokens in _split_at_commas(_TOKEN.findall(argument)) for path in _find(tokens)]

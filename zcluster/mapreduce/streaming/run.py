@@ -79,7 +79,11 @@ class Summary:
 
 
 class Plan:
-    """A request that has been checked as far as is possible without a cluster. Raises: InvalidInput."""
+    """A request that has been checked as far as is possible without a cluster.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -95,7 +99,13 @@ class Plan:
 
         Args:
             on_stderr: receives the name of a task that has succeeded, and what its scripts wrote to standard error.
-        Raises: JobFailed (a script failed), InvalidInput, Conflict (the output exists), StorageError, WorkerDied.
+
+        Raises:
+            JobFailed: A script failed.
+            InvalidInput: The input is invalid.
+            Conflict: The output exists.
+            StorageError: Stored data cannot be read or written.
+            WorkerDied: The worker process died.
         """
         job = self._job
         splits = list(self._lines.ranges(self._split_size(pool.backend.count_workers())))

@@ -48,7 +48,9 @@ class Command(NamedTuple):
 
         Args:
             hint: advice for a program that is missing.
-        Raises: InvalidInput.
+
+        Raises:
+            InvalidInput: The input is invalid.
         """
         name = self.words[0]
         local = directory / name
@@ -93,7 +95,11 @@ class Command(NamedTuple):
 
 
 def parse_command(role: str, text: str) -> Command:
-    """Split a command at spaces outside quotes. As in Hadoop, nothing else is special. Raises: InvalidInput."""
+    """Split a command at spaces outside quotes. As in Hadoop, nothing else is special.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace_split, lexer.escape, lexer.commenters = True, "", ""
     try:
@@ -169,7 +175,8 @@ class Launcher(NamedTuple):
     def run(self, command: Command, blocks: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
         """Start a script with this input, and provide its output. The script does not outlive the `with` block.
 
-        Raises: JobFailed, at the end of the output if the script has failed.
+        Raises:
+            JobFailed: Raised at the end of the output if the script has failed.
         """
         with ExitStack() as cleanup:
             # Holding the read end too lets us see what the script has left unread, and spares us broken pipes.

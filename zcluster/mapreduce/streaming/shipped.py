@@ -29,7 +29,8 @@ class Shipped(NamedTuple):
 def choose_shipped(files: Iterable[str], archives: Iterable[str]) -> dict[str, Shipped]:
     """Return the sources by their names in the working directory. Each argument is PATH[#NAME][,PATH[#NAME]...].
 
-    Raises: InvalidInput.
+    Raises:
+        InvalidInput: The input is invalid.
     """
     chosen: dict[str, Shipped] = {}
     for arguments, is_archive in ((files, False), (archives, True)):
@@ -59,7 +60,12 @@ def shipped_name(program: str, shipped: dict[str, Shipped], directory: Path) -> 
 
 
 def stage(shipped: dict[str, Shipped], directory: Path) -> None:
-    """Create a directory with these files and the unpacked archives. Raises: InvalidInput, StorageError."""
+    """Create a directory with these files and the unpacked archives.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        StorageError: Stored data cannot be read or written.
+    """
     with reporting("create", directory):
         directory.mkdir()
         for name, (source, is_archive) in shipped.items():
