@@ -174,8 +174,9 @@ def is_of_this_boot(event: Event) -> bool:
 def last_leader(directory: Path | str) -> tuple[str, int | None] | None:
     """Find the most recent leader in the tail of the file, and the time when it stopped serving.
 
-    Returns: (name, monotonic ns), with None as the time if the leader is not known to have stopped; or None if no
-        leader is known since the last boot.
+    Returns:
+        The leader's name and the monotonic time in nanoseconds at which it stopped. The time is None if it is not
+        known to have stopped. The whole result is None if no leader is known since the last boot.
     """
     name: str | None = None
     ceased: int | None = None

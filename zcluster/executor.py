@@ -59,7 +59,10 @@ class Executor(concurrent.futures.Executor):
         max_workers: the size of the private cluster, at most WORKERS_MAX. The default is one worker per processor that
             the affinity mask and the cgroup quota allow.
         max_tasks_per_child: the number of calls after which a process is replaced.
-    Raises: NotRunning, InvalidInput.
+
+    Raises:
+        NotRunning: The cluster does not exist or is not running.
+        InvalidInput: An argument has a value that is not allowed.
     """
 
     def __init__(
@@ -287,7 +290,12 @@ def _worker_count(wanted: SupportsIndex | None) -> int:
 def _make_program(
     initializer: Callable[..., object] | None, initargs: tuple[Any, ...], tasks_max: int | None, fork: bool
 ) -> Program | None:
-    """Return a program with this set-up, or None if the process's own will do. Raises: WrongType, InvalidInput."""
+    """Return a program with this set-up, or None if the process's own will do.
+
+    Raises:
+        WrongType: An argument has the wrong type.
+        InvalidInput: An argument has a value that is not allowed.
+    """
     if initializer is not None and not callable(initializer):
         raise WrongType(f"initializer must be a function, not {initializer!r}")
     if tasks_max is not None and type(tasks_max) is not int:

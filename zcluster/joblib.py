@@ -307,7 +307,11 @@ class ZclusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return jobs
 
     def _identify_cluster(self) -> str | os.PathLike[str] | ClusterSpec | None:
-        """Return what identifies the cluster, since a name may be reused for another one. Raises: NotRunning."""
+        """Return what identifies the cluster, since a name may be reused for another one.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+        """
         if self._cluster is None or "://" in str(self._cluster):
             return self._cluster
         with connect(self._cluster) as client:
