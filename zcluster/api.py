@@ -12,13 +12,14 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.adapters import adapter_for, check_stream_address, is_address
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
+from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, cluster_directory
 from zcluster.errors import Closed, InvalidInput
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
+    from zcluster.coordination.services_aio import AsyncRegistration, AsyncServices
     from zcluster.jobs.aio import AsyncJobs
     from zcluster.jobs.client import Jobs
     from zcluster.mapreduce.result import MapReduceResult
@@ -60,13 +62,15 @@ DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE = "ZCLUSTER_NAME"
 
 
-class Client:
+class Client(metaclass=HidesInternals):
     """A connection to one cluster. Use it as a context manager, or call `close` when done.
 
     >>> with zcluster.connect() as client:                     # doctest: +SKIP
     ...     client.kv.put("k", b"v")
     ...     client.submit(pow, 2, 10).result()
     """
+
+    _INTERNAL = ("actor_backend", "call_at_close", "cancel_at_close", "for_jobs", "service_backend", "stream_backend")
 
     def __init__(self, spec: ClusterSpec | Systems) -> None:
         self.systems = spec if isinstance(spec, Systems) else Systems.only(ClusterSystem(spec))
@@ -81,7 +85,11 @@ class Client:
 
     @property
     def spec(self) -> ClusterSpec:
-        """The description of the cluster. Raises: AttributeError, for a client of Dask, Ray or etcd."""
+        """The description of the cluster.
+
+        Raises:
+            AttributeError: The client is one of Dask, Ray or etcd.
+        """
         system = self.systems.tasks
         if system.spec is None:
             raise AttributeError(f"a client of {system.name} has no `spec`: that describes a zcluster cluster")
@@ -199,7 +207,8 @@ class Client:
         The call blocks while the cluster's queue is full. The keyword `rerun=False` is not passed to the function: it
         makes the task start at most once. The future raises the function's exception, or WorkerDied.
 
-        Raises: Unpicklable.
+        Raises:
+            Unpicklable: The code or an argument cannot be pickled.
         """
         return self.pool.submit(function, *args, **kwargs)
 
@@ -234,7 +243,9 @@ class Client:
         The generator stays only a little ahead, and occupies its worker until it ends. Closing or dropping the iterator
         closes it. Arguments and options are as for `submit`, but a task that has sent an item is never run again.
 
-        Raises: Unpicklable; NotSupported, on Dask and Ray.
+        Raises:
+            Unpicklable: The code or an argument cannot be pickled.
+            NotSupported: The client is one of Dask or Ray.
         """
         from zcluster.actors.task_items import iterate
 
@@ -298,8 +309,15 @@ class Client:
             output: a new directory for the results as text, which appears when it is complete.
             scratch: a directory for temporary files that all workers see. By default the system's.
             progress: show a progress bar in a terminal or a notebook.
-        Raises: the first exception of a function, with a note that names the item or key; Conflict (`output` exists),
-            StorageError, WrongType, InvalidInput, Unpicklable, WorkerDied.
+
+        Raises:
+            Exception: The first exception of a function, with a note that names the item or key.
+            Conflict: `output` exists.
+            StorageError: The scratch files or the output cannot be written.
+            WrongType: An argument has the wrong type.
+            InvalidInput: An argument has a value that is not allowed.
+            Unpicklable: The code or an argument cannot be pickled.
+            WorkerDied: A task's worker died in each attempt.
         """
         from zcluster.mapreduce.client import map_reduce
 
@@ -311,7 +329,12 @@ class Client:
         The call does not wait for the constructor. The options `name`, `restarts`, `retries` and `output` apply; see
         docs/actors.md.
 
-        Raises: WrongType, InvalidInput, Unpicklable, NotSupported; Conflict (an actor of another class has the name).
+        Raises:
+            WrongType: An argument has the wrong type.
+            InvalidInput: An argument has a value that is not allowed.
+            Unpicklable: The code or an argument cannot be pickled.
+            NotSupported: The client's adapter lacks this feature.
+            Conflict: An actor of another class has the name.
         """
         return self.actors.create(cls, *args, **kwargs)
 
@@ -337,7 +360,11 @@ class Client:
         Args:
             timeout: seconds for which a call waits while the service has no replica. By default this client's option
                 `timeout`, or else 60.
-        Raises: InvalidInput, WrongType, NotSupported.
+
+        Raises:
+            InvalidInput: An argument has a value that is not allowed.
+            WrongType: An argument has the wrong type.
+            NotSupported: The client's adapter lacks this feature.
         """
         from zcluster.services.handle import open_handle
 
@@ -368,7 +395,10 @@ class Client:
         Options that are left out or None keep their values. The view shares this client's connections and ends with it.
         docs/tasks.md lists the options.
 
-        Raises: InvalidInput (bad value), WrongType (unknown option), NotSupported (Dask or Ray lacks the option).
+        Raises:
+            InvalidInput: An option has a value that is not allowed.
+            WrongType: An option is unknown.
+            NotSupported: Dask or Ray lacks the option.
         """
         view = Client(self.systems)
         view._pool = self.pool.options(**options)
@@ -394,7 +424,11 @@ class Client:
         return self.systems.tasks.gather(futures)
 
     def as_completed(self, futures: Iterable[F], timeout: float | None = None) -> Iterator[F]:
-        """Yield each future as soon as it is done. Raises: TimeoutError."""
+        """Yield each future as soon as it is done.
+
+        Raises:
+            TimeoutError: Not all were done within `timeout` seconds.
+        """
         from zcluster.tasks.client import completion
 
         return completion.as_completed(futures, timeout)
@@ -409,6 +443,12 @@ class Client:
 
     def close(self) -> None:
         """End this client's job runners, unnamed actors, locks and connections. Idempotent."""
+        self._close_own_parts()
+        if self._origin is None:
+            self.systems.close()
+
+    def _close_own_parts(self) -> None:
+        """Close everything but the systems, which an `AsyncClient` shares with its blocking helper."""
         if self._forks != liveness.forks:
             self._forget_parent()
         while callbacks := list(self._close_callbacks):  # a copy, because other threads may remove theirs
@@ -421,7 +461,7 @@ class Client:
                 self.systems.tasks.end_actors(self._pool)
         self._closed = True
         if self._origin is None:
-            for part in (self._kv, self._pool, self._aio, self.systems):
+            for part in (self._kv, self._pool, self._aio):
                 if part is not None:
                     part.close()
         self._kv = self._pool = self._aio = None
@@ -453,6 +493,7 @@ class Client:
 
     @property
     def closed(self) -> bool:
+        """Whether `close` has been called."""
         return self._closed
 
     def _check_open(self) -> None:
@@ -494,18 +535,22 @@ class Client:
         return client_form(self.spec.name, self.spec.directory, self._all_options(), self._closed)
 
 
-class AsyncClient:
+class AsyncClient(metaclass=HidesInternals):
     """The type of `client.aio`. Works in any event loop, or in several in turn. Calls of one loop are batched."""
+
+    _INTERNAL = ("actor_backend", "service_backend", "stream_backend")
 
     def __init__(self, systems: Systems) -> None:
         self.systems = systems
         self._kv: AsyncKV | None = None
         self._tasks: AsyncTasks | None = None
+        self._registrar: Client | None = None  # a blocking client, whose thread keeps registrations alive
         self._origin: AsyncClient | None = None  # set by `options`: the client that owns the connections
         self._options: dict[str, Any] = {}
 
     @property
     def kv(self) -> AsyncKV:
+        """Like `Client.kv`."""
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
@@ -515,6 +560,23 @@ class AsyncClient:
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
         """Like `Client.lease`. Await the result, or use `async with client.aio.lease(ttl=10) as lease`."""
         return self.kv.lease(ttl, timeout=timeout)
+
+    def register(self, service: str, address: str, *, ttl: float = 10, name: str | None = None) -> AsyncRegistration:
+        """Like `Client.register`. Await the result, or use `async with client.aio.register(service, address)`."""
+        from zcluster.coordination.services_aio import AsyncRegistration
+
+        if self._origin is not None:
+            return self._origin.register(service, address, ttl=ttl, name=name)
+        if self._registrar is None:
+            self._registrar = Client(self.systems)
+        _ = self._registrar.kv  # opened here, or the threads of two registrations might each open one
+        return AsyncRegistration(partial(self._registrar.register, service, address, ttl=ttl, name=name))
+
+    async def services(self, service: str) -> AsyncServices:
+        """Like `Client.services`. The result's `watch()` is for `async for`."""
+        from zcluster.coordination.services_aio import find_services
+
+        return await find_services(self, service)
 
     @property
     def jobs(self) -> AsyncJobs:
@@ -586,6 +648,60 @@ class AsyncClient:
 
         return iterate(self.tasks.backend, self.tasks.task_options, function, args, kwargs)
 
+    @overload
+    async def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, Any]]],
+        reducer: Callable[[K, Any], T],
+        inputs: Iterable[Any],
+        *,
+        combine: Callable[[K, Any], Any] | None = None,
+        fold: Callable[[Any, Any], Any] | None = None,
+        partitions: int | None = None,
+        output: Where | None = None,
+        scratch: Where | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]: ...
+
+    @overload
+    async def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, T]]],
+        reducer: Iterable[Any] | None = None,
+        inputs: Iterable[Any] | None = None,
+        *,
+        fold: Callable[[Any, Any], Any],
+        partitions: int | None = None,
+        output: Where | None = None,
+        scratch: Where | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]: ...
+
+    async def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, Any]]],
+        reducer: Callable[[K, Any], T] | Iterable[Any] | None = None,
+        inputs: Iterable[Any] | None = None,
+        *,
+        combine: Callable[[K, Any], Any] | None = None,
+        fold: Callable[[Any, Any], Any] | None = None,
+        partitions: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        scratch: str | os.PathLike[str] | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]:
+        """Like `Client.map_reduce`. Cancelling the coroutine stops the tasks and removes their files.
+
+        The inputs are read in a thread. The result is the same: iterating over a large one reads local files.
+        """
+        from zcluster.mapreduce.aio import drive_in_thread
+        from zcluster.mapreduce.client import map_reduce
+
+        def drive(pool: TaskPool) -> MapReduceResult[K, T]:
+            return map_reduce(pool, mapper, reducer, inputs, combine, fold, partitions, output, scratch, progress)
+
+        return await drive_in_thread(self.tasks, drive)
+
     async def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
         """Like `Client.actor`. The handle is the same: its futures can be awaited."""
         return await self.actors.create(cls, *args, **kwargs)
@@ -626,7 +742,11 @@ class AsyncClient:
     def as_completed(
         self, awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None = None
     ) -> AsyncGenerator[asyncio.Future[T], None]:
-        """Yield a finished future for each awaitable as soon as it is done. Raises: TimeoutError."""
+        """Yield a finished future for each awaitable as soon as it is done.
+
+        Raises:
+            TimeoutError: Not all were done within `timeout` seconds.
+        """
         from zcluster.tasks.client.aio import as_completed
 
         return as_completed(awaitables, timeout)
@@ -643,6 +763,10 @@ class AsyncClient:
         return await wait(awaitables, timeout, return_when)
 
     def close(self) -> None:
+        """End the registrations, unnamed actors and connections of this async client. `Client.close` calls it."""
+        if self._registrar is not None:
+            self._registrar._close_own_parts()
+            self._registrar = None
         if self._origin is None and self._tasks is not None:
             self.systems.tasks.end_actors(self._tasks)
         for part in (self._kv, self._tasks):
@@ -662,7 +786,11 @@ def connect(
             which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222".
-    Raises: NotRunning (no such cluster, or stopped), InvalidInput (bad name), LimitReached (no descriptors left).
+
+    Raises:
+        NotRunning: The cluster does not exist or is stopped.
+        InvalidInput: The name is not valid.
+        LimitReached: This process has no file descriptors left.
     """
     with ExitStack() as on_failure:
         systems = _open_systems(name, kv, streams, on_failure)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,6 +16,7 @@ import pytest
 
 import zcluster
 from zcluster.coordination import Election, Lock, Semaphore
+from zcluster.coordination.services_aio import AsyncRegistration
 
 pytestmark = pytest.mark.slow
 
@@ -193,3 +196,39 @@ def test_watch_ends_with_its_reader_and_with_ctrl_c(shared: zcluster.LocalCluste
             assert watching.stdout is not None
             watching.stdout.close()
             assert watching.wait(WATCHDOG_S) == 0
+
+
+def test_coroutines_register_and_follow_instances() -> None:
+    async def register_and_watch(client: zcluster.Client) -> None:
+        changes = (await client.aio.services("web")).watch()
+        assert await anext(changes) == {}
+        async with client.aio.register("web", "here") as first:
+            assert await anext(changes) == await client.aio.services("web") == {first.name: "here"}
+        assert await anext(changes) == {}
+        await changes.aclose()
+        await client.options(retries=1).aio.register("web", "there", ttl=600, name="second")
+
+    async def cancel_while_registering(client: zcluster.Client) -> None:
+        registered = threading.Event()
+        cancelled = threading.Event()
+
+        def register():
+            registration = client.register("web", "nowhere", ttl=600)
+            registered.set()
+            cancelled.wait(WATCHDOG_S)
+            return registration
+
+        task = asyncio.ensure_future(AsyncRegistration(register))
+        await asyncio.to_thread(registered.wait, WATCHDOG_S)
+        task.cancel()
+        cancelled.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    with zcluster.LocalCluster(nodes=1, workers=0) as cluster, cluster.connect() as witness:
+        with cluster.connect() as client:
+            asyncio.run(asyncio.wait_for(register_and_watch(client), WATCHDOG_S))
+            assert witness.services("web") == {"second": "there"}
+        assert witness.services("web") == {}
+        asyncio.run(cancel_while_registering(witness))
+        assert witness.services("web") == {}

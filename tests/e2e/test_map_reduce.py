@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import operator
@@ -379,3 +380,30 @@ def test_rows_of_a_divided_file_arrive_once_and_an_error_names_the_line(client: 
     with pytest.raises(ValueError, match="many") as error:
         client.map_reduce(units, total, zcluster.rows(path), scratch=place)
     assert error.value.__notes__ == [f"while mapping {path}, line 1002"]
+
+
+def test_a_coroutine_gets_the_result_or_the_failure(client) -> None:
+    result = asyncio.run(client.aio.map_reduce(by_digit, range(100), fold=operator.add))
+    assert dict(result) == dict.fromkeys(range(10), 10)
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(client.aio.map_reduce(by_digit, lambda key, values: 1 / 0, range(10)))
+
+
+def test_cancelling_the_coroutine_stops_the_tasks_and_leaves_no_file(client, place: Path, tmp_path: Path) -> None:
+    started = tmp_path / "started"
+
+    def never_ending(number):
+        started.touch()
+        threading.Event().wait()
+
+    async def cancel_once_started() -> None:
+        call = client.aio.map_reduce(never_ending, total, range(100), output=place / "out", scratch=place)
+        task = asyncio.create_task(call)
+        await asyncio.to_thread(until, started.exists)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+        assert list(place.iterdir()) == []
+
+    asyncio.run(cancel_once_started())
+    assert client.submit(pow, 2, 3).result(60) == 8  # the workers are free again

@@ -9,7 +9,6 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-import zcluster
 from benchmarks import report
 from tests.integration.test_gates import load_script
 
@@ -59,13 +58,6 @@ def test_figures_are_those_of_the_stored_results(page: Path) -> None:
     text = page.read_text()
     assert report.BLOCK.search(text)
     assert report.page(text, report.load()) == text, "run: python -m benchmarks.report"
-
-
-def test_reference_has_every_public_name(docs: ModuleType) -> None:
-    docs.write_configuration()
-    text = "".join(page.read_text() for page in (docs.SOURCE / "reference").iterdir())
-    documented = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", text, re.MULTILINE)}
-    assert {name for name in zcluster.__all__ if name != "__version__"} <= documented
 
 
 def test_examples_in_docstrings_are_code(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ import zmq
 from zcluster import config
 from zcluster.admin.directory import prepare_start
 from zcluster.base import wire
+from zcluster.base.internals import HidesInternals
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NotRunning, Timeout
@@ -405,8 +406,21 @@ class Replies(NamedTuple):
         return cls(nodes, RouterReply.read(sent["router"]) if "router" in sent else None)
 
 
-class Access:
+class Access(metaclass=HidesInternals):
     """Read access to the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
+
+    _INTERNAL: tuple[str, ...] = (
+        "answering",
+        "ask_status",
+        "conditions",
+        "identity",
+        "replicas",
+        "require_answering",
+        "staying",
+        "still_answering",
+        "wait_leader_name",
+        "wait_node",
+    )
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory).absolute()

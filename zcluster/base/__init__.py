@@ -9,5 +9,6 @@ backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their sentences
 histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns
+internals    members of public classes that `help()` and the reference omit
 permissions  who may use a cluster's files
 """

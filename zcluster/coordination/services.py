@@ -101,5 +101,10 @@ class Services(dict[str, str]):
             yield living
 
     def _living(self) -> Steps[dict[str, str]]:
-        entries = yield lambda kv, seconds: kv.list(self._prefix, timeout=seconds)
-        return {key[len(self._prefix) :]: address.decode() for key, address in entries.items()}
+        return read_instances(self._prefix)
+
+
+def read_instances(prefix: str) -> Steps[dict[str, str]]:
+    """Return the address of each instance, by name, of the service whose keys begin with `prefix`."""
+    entries = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)
+    return {key.removeprefix(prefix): address.decode() for key, address in entries.items()}

@@ -17,6 +17,7 @@ One engine runs two kinds of job: the Python functions of `client.map_reduce`, a
 Python jobs:
 
     client     `map_reduce`
+    aio        runs it in a thread for `client.aio`
     result     what it returns
     batches    splits of an arbitrary iterable, sized by measured time
     lines      splits of text files, whose bytes come from `input_files` and `compression`

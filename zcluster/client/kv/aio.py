@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, Literal, Self, overload
 
 from zcluster.base import wire
+from zcluster.base.internals import HidesInternals
 from zcluster.base.operations import TABLE, Operation
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import no_advice
@@ -25,11 +26,13 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
 
 
-class AsyncKV:
+class AsyncKV(metaclass=HidesInternals):
     """The key-value store of one cluster, for any number of event loops. Its calls and guarantees are those of `KV`.
 
     Cancelling a task that awaits a write does not withdraw the write. Its outcome is then unknown, as after a timeout.
     """
+
+    _INTERNAL = ("from_backend",)
 
     def __init__(
         self,

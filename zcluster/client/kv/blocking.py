@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zcluster.base import wire
+from zcluster.base.internals import HidesInternals
 from zcluster.base.operations import TABLE, Operation
 from zcluster.client.kv.backend import Backend
 from zcluster.client.kv.cluster import ClusterBackend, no_advice
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 __all__ = ["KV", "Bounded", "Consistency", "bounded"]
 
 
-class KV:
+class KV(metaclass=HidesInternals):
     """The key-value store of one cluster. Keys are `str`, and values are `bytes`.
 
     A `KV` is thread-safe. It connects at its first call, and again in a forked child. Every call takes a `timeout` in
@@ -50,6 +51,8 @@ class KV:
         backend: The object that executes the operations; see `zcluster.client.kv.backend`.
         has_locks: Whether a lock has used this store, so that closing the client must release it.
     """
+
+    _INTERNAL = ("from_backend",)
 
     def __init__(
         self,

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
 from zcluster.base import wire
+from zcluster.base.internals import HidesInternals
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.base.wire import TTL_MS_MAX, TTL_MS_MIN
 from zcluster.client.lookup import random_number
@@ -40,7 +41,7 @@ def _call_now(function: Callable[[], object]) -> None:
     function()
 
 
-class HeldLease:
+class HeldLease(metaclass=HidesInternals):
     """The holder's view of a lease. It belongs to the process that took it; a forked child does not hold it.
 
     Attributes:
@@ -51,6 +52,8 @@ class HeldLease:
         ended: The lease was lost or revoked.
         call_soon: Schedules the `on_lost` callbacks. A backend that reports losses under a lock replaces it.
     """
+
+    _INTERNAL: tuple[str, ...] = ("confirm", "granted", "receive", "renew_at", "request")
 
     def __init__(self, ttl: float) -> None:
         self._ttl_ms = ttl_ms(ttl)
@@ -155,6 +158,8 @@ class Lease(HeldLease):
     >>> with client.lease(ttl=10) as lease:                    # doctest: +SKIP
     ...     client.kv.put("workers/7", b"busy", lease=lease)
     """
+
+    _INTERNAL = ("grant",)
 
     def __init__(self, kv: LeaseBackend | Facade, ttl: float) -> None:
         """Prepare a lease on a `KV` or on its backend; `grant` requests it."""

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
 from zcluster.base import wire
+from zcluster.base.internals import HidesInternals
 from zcluster.base.operations import TABLE, Operation
 from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
@@ -56,8 +57,10 @@ class PipelineResult(Generic[T]):
         return f"<PipelineResult {'pending' if self._value is _PENDING else repr(self._value)}>"
 
 
-class Operations(ABC):
+class Operations(ABC, metaclass=HidesInternals):
     """The queued operations of a pipeline, or of a branch of a transaction. Not thread-safe."""
+
+    _INTERNAL = ("check_place",)
 
     def __init__(self, builder: OperationBuilder) -> None:
         self._builder = builder

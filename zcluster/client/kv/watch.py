@@ -15,6 +15,7 @@ from collections.abc import Generator, Iterator
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.base.internals import HidesInternals
 from zcluster.client.requests import TIMEOUT_S_MAX
 from zcluster.client.shield import Doorbell, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
@@ -76,7 +77,7 @@ class Feed(Protocol):
         """Add the remedy to an error that this feed has delivered. May block."""
 
 
-class Reader(ABC):
+class Reader(ABC, metaclass=HidesInternals):
     """The part of a watch that is the same for threads and event loops.
 
     Attributes:
@@ -85,6 +86,8 @@ class Reader(ABC):
         previous: Changes include the previous value.
         closed: The watch has ended.
     """
+
+    _INTERNAL = ("receive",)
 
     def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
         self._feed = feed

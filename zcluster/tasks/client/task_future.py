@@ -23,6 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
+from zcluster.base.internals import HidesInternals
 from zcluster.client.channel import futures_lock
 from zcluster.client.shield import interruptible, shielded
 from zcluster.shipping import payload
@@ -43,13 +44,24 @@ _CANCELLED_STATES: Final = frozenset({"CANCELLED", CANCELLED})
 _DONE_STATES: Final = _CANCELLED_STATES | {FINISHED}
 
 
-class TaskFuture(Future[T]):
+class TaskFuture(Future[T], metaclass=HidesInternals):
     """The future of a task: a `concurrent.futures.Future` that can also stop a running task.
 
     `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
 
     Among the arguments of another task, the future stands for its result, and that task starts when it is done.
     """
+
+    _INTERNAL = (
+        "callbacks",
+        "has_started",
+        "is_unwanted",
+        "on_unwanted",
+        "relays",
+        "settle",
+        "settle_cancelled",
+        "settle_error",
+    )
 
     has_started = False
     """The process that runs the call has reported its start."""
