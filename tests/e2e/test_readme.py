@@ -137,7 +137,7 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
     assert "2432902008176640000\n" in output
-    assert "\nsent to ada in attempt " in output
+    assert "\nsent to ada in attempt 2\n" in output
 
 
 def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:
