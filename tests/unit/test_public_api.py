@@ -26,7 +26,7 @@ OPAQUE_RESULTS = {
     *("Bounded", "Lines", "Live", "Rows", "PlainSnapshot", "QueuedAppend"),  # only passed on, displayed or awaited
     *("Event", "Figures"),  # dictionaries
     *("AsyncTasks", "ClusterSpec", "ConsumerReport", "Declared", "Gateway"),
-    *("Status", "StreamBackend", "TaskPool"),
+    *("StreamBackend", "TaskPool"),
 }
 """Public calls return these classes, but their members are not promised."""
 

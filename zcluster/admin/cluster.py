@@ -57,6 +57,8 @@ class Cluster(Access):
     Raises: NotRunning (there is no such cluster), FormatTooNew, InvalidInput.
     """
 
+    _INTERNAL: tuple[str, ...] = ("describe", "resolve", "wait_restarted")
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Cluster) or self.spec.cluster_id != other.spec.cluster_id:
             return False

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 class ClusterUnderTest(LocalCluster):
     """A `LocalCluster` with additions for tests: `during`, `assert_linearizable` and `history`."""
 
+    _INTERNAL = ("begin_test", "close_clients")
+
     def __init__(self, **settings: Any) -> None:
         """Start the cluster. `settings` are the arguments of `LocalCluster`."""
         self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
