@@ -731,11 +731,16 @@ def ask_again(client: zcluster.Client) -> int:
 
 # -- the documentation ------------------------------------------------------------------------------------------------
 def table(backends: tuple[str, ...], module: str) -> str:
-    """Return the table that docs/adapters.md shows for these backends and the promises of one module."""
-    rows = [["call", *(TITLES[backend] for backend in backends)], ["---"] * (len(backends) + 1)]
+    """Return the table that docs/adapters.md shows for these backends and the promises of one module.
+
+    The first backend is zcluster, which keeps every promise and so needs no column.
+    """
+    shown = backends[1:]
+    rows = [["call", *(TITLES[backend] for backend in shown)], ["---"] * (len(shown) + 1)]
     for each in PROMISES:
         if set(each.backends) <= set(backends) and each.check.__module__.endswith(f".{module}"):
-            rows.append([each.call, *(cell(each, backend) for backend in backends)])
+            assert cell(each, backends[0]) == "yes"
+            rows.append([each.call, *(cell(each, backend) for backend in shown)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
