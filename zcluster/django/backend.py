@@ -93,7 +93,12 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         return ChildCall(job_name(task), json_args, json_kwargs, chosen._replace(metadata=encode(metadata)), announce)
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Raises: TaskResultDoesNotExist; ImportError, if the task's function has been removed or renamed."""
+        """Return the current result of the task with this id.
+
+        Raises:
+            TaskResultDoesNotExist: No such job is kept.
+            ImportError: The task's function has been removed or renamed.
+        """
         with self._jobs() as jobs:
             try:
                 info = jobs.get(result_id).info(reveal=True)

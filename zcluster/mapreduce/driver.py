@@ -58,10 +58,16 @@ class Run:
     Args:
         partitions: the number of reduce tasks. With 0, the map tasks write the part files.
         scratch: where the scratch directory is created.
+
     Attributes:
         directory: the scratch directory that the tasks share.
         codec: knows the classes that the tasks' files refer to.
-    Raises: Conflict (the output exists), StorageError, InvalidInput, WrongType.
+
+    Raises:
+        Conflict: The output exists.
+        StorageError: Stored data cannot be read or written.
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
     """
 
     def __init__(
@@ -128,7 +134,12 @@ class Run:
         self._run_all(calls, self._layout.partitions, "reduce", collect)
 
     def commit(self, suffix: str = "") -> None:
-        """Publish the output directory, if there is one; see `Output.commit`. Raises: Conflict, StorageError."""
+        """Publish the output directory, if there is one; see `Output.commit`.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+            StorageError: Stored data cannot be read or written.
+        """
         if self._output is not None:
             self._output.commit([part for _, part in sorted(self._parts.items())], suffix)
 
