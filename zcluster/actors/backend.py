@@ -150,7 +150,11 @@ class ActorRef(Protocol):
         """The names that `ActorBackend.create` was given."""
 
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
-        """Call a method after this process's earlier calls. Raises: Unpicklable."""
+        """Call a method after this process's earlier calls.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
 
 
 class ActorBackend(Protocol):
@@ -161,7 +165,11 @@ class ActorBackend(Protocol):
     ) -> ActorRef:
         """Start an actor, or return the one that has `options.name`. Need not wait for the constructor.
 
-        Raises: InvalidInput, Conflict, Unpicklable, NotSupported.
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The request conflicts with the current state.
+            Unpicklable: A value cannot be pickled or unpickled.
+            NotSupported: The request is not supported here.
         """
 
     def find(self, name: str, options: Options) -> ActorRef | None:

@@ -40,7 +40,11 @@ class Actors:
         return self._handle(self._backend.create(cls, args, kwargs, self._options, methods))
 
     def get(self, name: str) -> ActorHandle[Any]:
-        """Return a handle of the actor that has this name, and warn if its class has changed. Raises: UnknownActor."""
+        """Return a handle of the actor that has this name, and warn if its class has changed.
+
+        Raises:
+            UnknownActor: No living actor has this name.
+        """
         _check_options(self._options)
         actor = self._find(name)
         if actor is None:
@@ -64,7 +68,8 @@ class Actors:
     def end(self, actor: ActorHandle[Any] | str) -> bool:
         """End an actor, given by handle or by name, and wait until it has ended. Its unanswered calls raise ActorDied.
 
-        Returns: False if there is no such actor, or if it had ended before.
+        Returns:
+            False if there is no such actor, or if it had ended before.
         """
         reference = actor.__actor__ if isinstance(actor, ActorHandle) else self._find(actor)
         return reference is not None and self._backend.end(reference)
@@ -105,7 +110,11 @@ async def _in_thread(function: Callable[[], T]) -> T:
 
 
 def _check_options(options: Options) -> None:
-    """Refuse the task options that have no meaning for an actor. Raises: NotSupported."""
+    """Refuse the task options that have no meaning for an actor.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     for name, value, reason in (
         ("timeout", options.timeout_ns, "stopping a method would end the actor; use result(timeout=...)"),
         ("priority", options.priority, "an actor runs its calls in order"),

@@ -52,7 +52,11 @@ class ClusterRef:
         return call
 
     def find_cluster(self) -> ClusterSpec:
-        """Return `spec`, and read it if necessary. Raises: ActorDied."""
+        """Return `spec`, and read it if necessary.
+
+        Raises:
+            ActorDied: The actor has ended, or its process died.
+        """
         if self.spec is None:
             try:
                 self.spec = load_spec(self.directory)

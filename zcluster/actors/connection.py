@@ -168,7 +168,11 @@ class Addresses(NamedTuple):
     file: str
 
     def listen(self, opened: ExitStack) -> list[socket.socket]:
-        """Return non-blocking listeners: at `own`, and at `file` if that is possible. Raises: OSError."""
+        """Return non-blocking listeners: at `own`, and at `file` if that is possible.
+
+        Raises:
+            OSError: A system call failed.
+        """
         listeners = [opened.enter_context(peers.listen(self.own, stream=True))]
         with suppress(OSError):  # the path is too long, for example
             listeners.append(opened.enter_context(peers.listen(self.file, stream=True)))
@@ -179,7 +183,11 @@ class Addresses(NamedTuple):
         return listeners
 
     def connect(self) -> socket.socket:
-        """Raises: OSError."""
+        """Connect to the process at its own address, or else through its socket file.
+
+        Raises:
+            OSError: Neither address accepts a connection.
+        """
         try:
             return peers.connect(self.own, stream=True)
         except (ConnectionError, PermissionError):

@@ -56,7 +56,9 @@ def find(spec: ClusterSpec, name: str) -> ActorRecord | None:
 def locate(spec: ClusterSpec, actor_id: str, after: int = 0, timeout_s: float | None = None) -> ActorRecord:
     """Wait until the actor takes calls in an incarnation later than `after`, and return its record.
 
-    Raises: ActorDied; Timeout.
+    Raises:
+        ActorDied: The actor has ended, or its process died.
+        Timeout: The time limit has passed.
     """
     record = _wait(spec, actor_id, lambda now: not now.alive or _serves_after(now, after), timeout_s)
     if record is None or not record.alive:
@@ -129,7 +131,10 @@ def _polls(timeout_s: float | None) -> Iterator[None]:
 def register(spec: ClusterSpec, record: ActorRecord) -> ActorRecord:
     """Register an actor whose recipe is written. Return its record, or that of the living actor that has its name.
 
-    Raises: NotRunning, Timeout, Conflict.
+    Raises:
+        NotRunning: The cluster does not exist or is not running.
+        Timeout: The time limit has passed.
+        Conflict: The request conflicts with the current state.
     """
     for answer in _ask_repeatedly(spec, [queries.CreateActor(record)], ROUTER_S):
         for _ in _polls(ASK_S):
@@ -143,7 +148,10 @@ def end(spec: ClusterSpec, actor_id: str, cause: str = "it was ended", wait: boo
 
     Args:
         wait: also wait, for at most EXIT_S, until its process has cleaned up and exited.
-    Raises: NotRunning, Timeout.
+
+    Raises:
+        NotRunning: The cluster does not exist or is not running.
+        Timeout: The time limit has passed.
     """
     return bool(end_all(spec, [actor_id], cause, wait))
 

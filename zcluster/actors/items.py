@@ -197,7 +197,12 @@ class Items(Generic[T]):
 
     @shielded
     def _take(self) -> tuple[T] | None:
-        """Return the next item, or None if another consumer was quicker. Raises: StopIteration; the failure."""
+        """Return the next item, or None if another consumer was quicker.
+
+        Raises:
+            StopIteration: The generator has ended.
+            BaseException: The generator's own exception, or the reason why it was lost.
+        """
         inbox = self._inbox
         if inbox.channel.is_entered():
             raise reentered("taking an item")
@@ -245,15 +250,6 @@ class Items(Generic[T]):
             inbox.close_with(
                 Closed(f"{inbox.name}() was closed, because an `async for` over it was cancelled or closed")
             )
-
-    @shielded
-    def when_ended(self, callback: Callable[[bool], object]) -> None:
-        """Call `callback(has_failed)` when the generator has ended. It runs under a lock, so it must not block."""
-        inbox = self._inbox
-        with inbox.channel.lock:
-            inbox.on_end.append(lambda: callback(inbox.has_failed))
-            if inbox.has_ended:
-                _call_once(inbox.on_end)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -102,7 +102,15 @@ def create(
 
     Waits for the futures among the arguments, and raises their exceptions. Does not wait for the construction.
 
-    Raises: InvalidInput, WrongType, Unpicklable, Conflict, StorageError, NotRunning, Timeout, Closed.
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+        Unpicklable: A value cannot be pickled or unpickled.
+        Conflict: The request conflicts with the current state.
+        StorageError: Stored data cannot be read or written.
+        NotRunning: The cluster does not exist or is not running.
+        Timeout: The time limit has passed.
+        Closed: The object, or its client, has been closed.
     """
     check_class(cls, options.name)
     return launch(backend, cls, Entry(Program.current(), process.run_actor, (cls, *args), kwargs), options, methods)
@@ -148,7 +156,12 @@ def launch(backend: ClusterTaskBackend, cls: type, entry: Entry, options: Option
 
 
 def check_class(cls: type, name: str) -> None:
-    """Check that `cls` can be an actor with this name, or with none. Raises: WrongType, InvalidInput."""
+    """Check that `cls` can be an actor with this name, or with none.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
+    """
     if not isinstance(cls, type):
         raise WrongType(f"an actor is made from a class, not from a {type(cls).__name__}: client.actor(Class, *args)")
     if len(name) >= NAME_MAX:  # the option has cut it, and two different names must not become one

@@ -221,7 +221,11 @@ class Link:
             self._start_search(self._search)
 
     def _connect(self, record: ActorRecord) -> None:
-        """Connect to an incarnation, unless it has died. Raises: LimitReached."""
+        """Connect to an incarnation, unless it has died.
+
+        Raises:
+            LimitReached: A limit of the operating system or of the cluster was reached.
+        """
         try:
             peer = Addresses(record.address, self._socket_file(record)).connect()
         except (ConnectionError, PermissionError, FileNotFoundError):
@@ -237,7 +241,11 @@ class Link:
         return socket_file_of(self._spec.socket_directory, record.id, record.pid)
 
     def _check_reachable(self) -> None:
-        """Fail if the incarnation that has refused a connection still runs, with no socket file. Raises: Conflict."""
+        """Fail if the incarnation that has refused a connection still runs, with no socket file.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+        """
         record = ActorFiles(self._spec.path).read(self.actor_id)
         if record is None or (record.state, record.incarnation) != (RUNNING, self._incarnation):
             return
@@ -295,7 +303,12 @@ class Link:
                 self.links.forget(self)
 
     def _locate(self) -> ActorRecord:
-        """Wait, without the lock, for the next incarnation. Raises: ActorDied; Timeout, if no router can report it."""
+        """Wait, without the lock, for the next incarnation.
+
+        Raises:
+            ActorDied: The actor has ended, or its process died.
+            Timeout: If no router can report it.
+        """
         misses = 0
         while misses < ROUTER_CHECKS:
             with suppress(Timeout):

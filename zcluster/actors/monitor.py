@@ -62,7 +62,11 @@ class WaitFiles:
         self._published: Published | None = None
 
     def publish(self, waits: set[Wait], nodes: dict[str, Node]) -> None:
-        """Replace this process's waits. Raises: OSError."""
+        """Replace this process's waits.
+
+        Raises:
+            OSError: A system call failed.
+        """
         published = Published(self._ticks, waits, nodes)
         if published != self._published:
             self._directory.mkdir(exist_ok=True)

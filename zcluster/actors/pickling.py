@@ -121,7 +121,11 @@ def dump_standalone(value: Any, keep: Keep | None, lenient: bool) -> bytes:
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
-    """Pickle arguments as they are now: a tuple, or the list [args, kwargs]. Raises: Unpicklable."""
+    """Pickle arguments as they are now: a tuple, or the list [args, kwargs].
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
     data = None if kwargs else payload.dump_atoms(args)
     if data is not None:
         return Arguments(data, None)
@@ -138,7 +142,11 @@ def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
 
 def add_inputs(method: str, arguments: Arguments) -> Arguments:
-    """Return arguments that also hold the results of their futures, which have succeeded. Raises: Unpicklable."""
+    """Return arguments that also hold the results of their futures, which have succeeded.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
     try:
         results = [payload.dump(future.result(), dump_standalone) for future in arguments.inputs]
     except Exception as error:
@@ -147,6 +155,10 @@ def add_inputs(method: str, arguments: Arguments) -> Arguments:
 
 
 def load_arguments(data: bytes, buffers: Sequence[Any] | None) -> tuple[Any, dict[str, Any]]:
-    """Return (args, kwargs). Raises: any error of unpickling."""
+    """Return (args, kwargs).
+
+    Raises:
+        Exception: Any error of unpickling.
+    """
     value = payload.load(data, buffers)
     return (value, {}) if type(value) is tuple else (value[0], value[1])

@@ -23,7 +23,12 @@ _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
 
 
 def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
-    """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
+    """Construct an actor in this process, and serve its calls until it is ended.
+
+    Raises:
+        Interrupted: The actor is being ended.
+        BaseException: The constructor's own exception.
+    """
     from zcluster.actors import server, sources  # the creator imports this module too, and needs no server
 
     sources.store(ActorFiles(Path(startup.directory)), actor_id, cls)

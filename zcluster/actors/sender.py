@@ -20,7 +20,11 @@ from zcluster.transport import liveness
 
 
 def flush_before_sending() -> None:
-    """Send the output that precedes a result. Raises: Interrupted if the runner is being ended, even if caught."""
+    """Send the output that precedes a result.
+
+    Raises:
+        Interrupted: The process is being ended, even if the user's code has caught that.
+    """
     if interrupt.requested:
         raise interrupt.Interrupted
     if log_channel.unconfirmed:
@@ -107,7 +111,11 @@ class Sender:
         return None
 
     async def _next(self, generator: AsyncGenerator[Any, None]) -> Any:
-        """Return the next item. `close` cancels the wait for it. Raises: StopAsyncIteration."""
+        """Return the next item. `close` cancels the wait for it.
+
+        Raises:
+            StopAsyncIteration: The generator has ended.
+        """
         import asyncio
 
         task, is_waiting = asyncio.current_task(), True
@@ -142,7 +150,12 @@ class Sender:
         await (asyncio.sleep(0) if room is None else room)
 
     def _send(self, item: object) -> None:
-        """Raises: Unpicklable, Interrupted."""
+        """Pickle one item and send it to the consumer.
+
+        Raises:
+            Unpicklable: The item cannot be pickled.
+            Interrupted: The process is being ended, even if the user's code has caught that.
+        """
         if self._forks != liveness.forks:
             exit_fork()  # or it would send the remaining items a second time
         try:

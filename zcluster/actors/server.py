@@ -280,7 +280,11 @@ class Server:
             exit_fork(error)  # or it would run the queued calls a second time
 
     def _finish(self, call: IncomingCall, outcome: Outcome) -> None:
-        """Reply after the call's output. Raises: Interrupted if the actor is being ended, even if it was caught."""
+        """Send a call's reply, after its output.
+
+        Raises:
+            Interrupted: The process is being ended, even if the user's code has caught that.
+        """
         if self._is_closed:
             return
         flush_before_sending()
@@ -483,7 +487,11 @@ def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[st
 
 
 def serve(server: Server, cls: type, construct: Callable[[], object]) -> NoReturn:
-    """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
+    """Construct the actor and serve its calls, in the main thread.
+
+    Raises:
+        Interrupted: The actor is being ended.
+    """
     monitor.watch_actor(server)
     try:
         if has_async_methods(cls):

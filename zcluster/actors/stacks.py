@@ -1,4 +1,7 @@
-"""Find out what this process waits for.
+"""Find out what this process waits for, so that a cycle of calls can be detected.
+
+The cycle monitor (`monitor`) makes a `Survey` five times a second on its own thread. It publishes the waits, and
+searches those of all processes for a cycle (`cycles`).
 
 Waits for calls, room and items note themselves (`waits`). Those inside `concurrent.futures`, `threading` and `asyncio`
 have no hooks, so they are read from the stacks of threads and coroutines, as a debugger does; so are the waits for

@@ -94,7 +94,11 @@ _closers: list[Callable[[], None]] = []
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Return this process's ZeroMQ context. Raises: LimitReached."""
+    """Return this process's ZeroMQ context.
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
+    """
     pid = os.getpid()
     context = _contexts.get(pid)
     if context is not None:
@@ -110,7 +114,11 @@ def process_context() -> zmq.Context[zmq.Socket[bytes]]:
 def connect_dealer(
     endpoint: str, security: Security | None, *, probe: bool, message_bytes_max: int = MESSAGE_BYTES_MAX
 ) -> zmq.Socket[bytes]:
-    """Return a connected DEALER socket of this process's context. Raises: LimitReached."""
+    """Return a connected DEALER socket of this process's context.
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
+    """
     try:
         return make_socket(
             process_context(),
@@ -180,7 +188,12 @@ class SocketSet:
         self._datagrams_ready: set[int] = set()  # unread keys whose datagram link has messages
 
     def connect(self, key: int, endpoint: str) -> None:
-        """Connect a key, closing its previous connection. Raises: LimitReached, zmq.ZMQError."""
+        """Connect a key, closing its previous connection.
+
+        Raises:
+            LimitReached: A limit of the operating system or of the cluster was reached.
+            zmq.ZMQError: A ZeroMQ call failed.
+        """
         self.remove(key)
         socket = self._sockets[key] = connect_dealer(endpoint, **self._options)
         self._endpoints[key], self._sent[key] = endpoint, 0
@@ -191,7 +204,11 @@ class SocketSet:
         self._options["security"] = security
 
     def listen(self, key: int, endpoint: str) -> None:
-        """Receive datagrams at `endpoint` under this key. Raises: OSError."""
+        """Receive datagrams at `endpoint` under this key.
+
+        Raises:
+            OSError: A system call failed.
+        """
         receiver = self._receivers[key] = DatagramReceiver(endpoint)
         self._register(key, receiver.fileno())
 
@@ -515,7 +532,12 @@ class Channel:
 
     @shielded
     def connect(self, key: int, endpoint: str) -> None:
-        """Connect `key`; an existing connection of that key is closed first. Raises: Closed, zmq.ZMQError."""
+        """Connect `key`; an existing connection of that key is closed first.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            zmq.ZMQError: A ZeroMQ call failed.
+        """
         self._check()
         with self.lock:
             self._sockets.connect(key, endpoint)
@@ -527,7 +549,12 @@ class Channel:
 
     @shielded
     def listen(self, key: int, endpoint: str) -> None:
-        """Receive datagrams under `key`, through `on_message` like all other messages. Raises: Closed, OSError."""
+        """Receive datagrams under `key`, through `on_message` like all other messages.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            OSError: A system call failed.
+        """
         self._check()
         with self.lock:
             self._sockets.listen(key, endpoint)
@@ -543,7 +570,8 @@ class Channel:
     def watch(self, descriptor: int, events: int, on_ready: Callable[[int], None]) -> None:
         """Call `on_ready` with the poller events of a plain descriptor, or replace what is watched. Needs the lock.
 
-        Raises: Closed.
+        Raises:
+            Closed: The object, or its client, has been closed.
         """
         self._check()
         (self._inner.modify if descriptor in self._watchers else self._inner.register)(descriptor, events)
@@ -557,8 +585,9 @@ class Channel:
     def send(self, key: int, parts: Sequence[Part]) -> bool:
         """Send one message to `key` without blocking. Needs the lock.
 
-        Returns: False if nothing was sent, because the key is not connected, its queue is full, or the channel is
-        closed or belongs to a parent process. True does not promise that the message arrives.
+        Returns:
+            False if nothing was sent, because the key is not connected, its queue is full, or the channel is closed or
+                belongs to a parent process. True does not promise that the message arrives.
         """
         if self.closed or self._forks != liveness.forks:
             return False
@@ -600,8 +629,12 @@ class Channel:
 
         `done` must be cheap, and change only in callbacks or with the lock held. Other threads may call it.
 
-        Returns: The final value of `done()`, which is False after `timeout_s` seconds (None: no limit).
-        Raises: Closed; Conflict, in a finalizer that has interrupted the channel's own work.
+        Returns:
+            The final value of `done()`, which is False after `timeout_s` seconds (None: no limit).
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            Conflict: Raised in a finalizer that has interrupted the channel's own work.
         """
         if done():
             return True
@@ -640,7 +673,12 @@ class Channel:
                     self._pass_on()
 
     def _take_part(self, me: int, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
-        """Drive or wait in line, and hand the driving over at the end. Raises: _BreakError, Closed."""
+        """Drive or wait in line, and hand the driving over at the end.
+
+        Raises:
+            _BreakError: The thread must do something else before it goes on waiting.
+            Closed: The channel has been closed.
+        """
         try:
             self._waiting_threads.add(me)
             with self.lock:
@@ -821,7 +859,8 @@ class Channel:
     def _start(self) -> None:
         """Start the background thread. This waits for the first use, because the owner is incomplete before.
 
-        Raises: LimitReached, after closing the channel, since no thread would handle its deadlines.
+        Raises:
+            LimitReached: Raised after closing the channel, since no thread would handle its deadlines.
         """
         liveness.warn_of_thread_in_uwsgi_master()
         self._background = threading.Thread(target=self._run, name="zcluster-channel", daemon=True)
@@ -836,7 +875,11 @@ class Channel:
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        """Check that the channel is open and belongs to this process. Raises: Closed."""
+        """Check that the channel is open and belongs to this process.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         if self._forks != liveness.forks:
             raise Closed("this connection belongs to the parent process; a forked child opens its own")
         if self.closed:
@@ -878,7 +921,11 @@ class Channel:
 
 
 def _sleep(sleep: Callable[..., T], *args: Any) -> T:
-    """Return `sleep(*args)`. Raises: _BreakError, for a signal or for an exception such as gevent's `Timeout`."""
+    """Return `sleep(*args)`.
+
+    Raises:
+        _BreakError: Raised for a signal or for an exception such as gevent's `Timeout`.
+    """
     try:
         return sleep_until_signal(sleep, *args)
     except SignalArrived:

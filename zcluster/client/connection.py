@@ -118,7 +118,11 @@ class Connection(ABC):
 
     @abstractmethod
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        """Call `action` with the session and the time, and then flush. Raises: Closed."""
+        """Call `action` with the session and the time, and then flush.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
 
     @abstractmethod
     def _deliver_results(self) -> None:

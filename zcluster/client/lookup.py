@@ -87,8 +87,9 @@ class Lookup:
     def refresh(self, nodes: Nodes, now: Nanoseconds) -> tuple[list[ReplicaId], dict[ReplicaId, str]]:
         """Reread the description, and remove the nodes that have left from `nodes`.
 
-        Returns: The removed replicas, and the endpoints of new ones, which the caller connects and then adds. Both are
-        empty if the description was read a moment ago or is unreadable.
+        Returns:
+            The removed replicas, and the endpoints of new ones, which the caller connects and then adds. Both are empty
+                if the description was read a moment ago or is unreadable.
         """
         if now - self._read_at <= REREAD_NS:
             return [], {}

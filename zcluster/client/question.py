@@ -32,7 +32,11 @@ class Question(StandingRequest):
         self._is_open = False
 
     def ask(self, session: ClientSession, now: Nanoseconds) -> None:
-        """Send the question. Raises: Closed."""
+        """Send the question.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         self._session = session
         session.start(self, now)
         self._is_open = True

@@ -92,7 +92,8 @@ def bounded(ms: int = 50) -> Bounded:
 def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
     """Return the wire form (code, bound in ms). An eventual read may name a replica in place of a bound.
 
-    Raises: InvalidInput.
+    Raises:
+        InvalidInput: The input is invalid.
     """
     if type(consistency) is Bounded:
         return wire.BOUNDED, consistency.ms
@@ -107,7 +108,11 @@ def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
 
 
 def timeout_ns(timeout: float) -> Nanoseconds:
-    """Check a timeout in seconds, and convert it to nanoseconds. Raises: InvalidInput."""
+    """Check a timeout in seconds, and convert it to nanoseconds.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if type(timeout) is bool or not isinstance(timeout, _NUMBERS) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
     return math.ceil((timeout if timeout < TIMEOUT_S_MAX else TIMEOUT_S_MAX) * 1e9)
@@ -115,7 +120,12 @@ def timeout_ns(timeout: float) -> Nanoseconds:
 
 # -- operations -------------------------------------------------------------------------------------------------------
 def text(value: Any, what: str) -> str:
-    """Return `value` as a plain str that UTF-8 can encode. Raises: WrongType or InvalidInput, naming `what`."""
+    """Return `value` as a plain str that UTF-8 can encode. `what` names it in errors.
+
+    Raises:
+        WrongType: The value is not a str.
+        InvalidInput: UTF-8 cannot encode it.
+    """
     if not isinstance(value, str):
         raise WrongType(f"{what} must be str, not {type(value).__name__}")
     plain = str.__str__(value)

@@ -150,7 +150,8 @@ class SessionIds:
         return _encode((self.nonce, 0, 0, ((wire.OP_REGISTER,),)))
 
     def registered(self, session: int) -> None:
-        self.session, self._next_id = session, 1
+        self.session = session
+        self._next_id = 1
 
     def forgotten(self, session: int) -> None:
         """Note that the cluster has forgotten a session. Does nothing if there is a newer one."""
@@ -161,7 +162,9 @@ class SessionIds:
     def floor(self, unanswered: Iterable[int]) -> int | None:
         """Return the next frame's floor given this session's unanswered ids, or None if the window is full."""
         floor = min(unanswered, default=self._next_id)
-        return floor if self._next_id - floor < WINDOW else None
+        if self._next_id - floor >= WINDOW:
+            return None
+        return floor
 
     def frame(self, floor: int, ops: Ops) -> tuple[int, bytes]:
         """Encode the next frame, and return its id and its bytes."""
@@ -228,7 +231,9 @@ class Nodes:
     @property
     def read_target(self) -> ReplicaId:
         """The node for reads that any node may answer, or NO_REPLICA if none is known."""
-        return self._replicas[self._read_target % len(self._replicas)] if self._replicas else NO_REPLICA
+        if not self._replicas:
+            return NO_REPLICA
+        return self._replicas[self._read_target % len(self._replicas)]
 
     def change_read_target(self) -> None:
         """Move on to the next node, because the current one does not answer."""
@@ -253,7 +258,8 @@ class Nodes:
                 self.searching = False
             if term < self.term or (term == self.term and (self.leader != NO_REPLICA or sender != leader)):
                 return False
-            self.leader, self.term = leader, term
+            self.leader = leader
+            self.term = term
             self.searching = False
             if leader not in self._replicas:
                 self.strangers.add(leader)
@@ -323,7 +329,12 @@ class ClientSession:
 
     # -- operations ---------------------------------------------------------------------------------------------------
     def write(self, op: Op, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
-        """Queue one operation for the log. Its result comes with `token`. Raises: Busy, Closed."""
+        """Queue one operation for the log. Its result comes with `token`.
+
+        Raises:
+            Busy: The request cannot be accepted now; retry later.
+            Closed: The object, or its client, has been closed.
+        """
         if self._closed:
             raise Closed(CLOSED)
         self._writes.add(op, token, deadline, size_bytes)
@@ -339,7 +350,12 @@ class ClientSession:
     def read(
         self, op: Op, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE, bound_ms: int = 0
     ) -> None:
-        """Queue one read-only operation. Raises: Busy, Closed."""
+        """Queue one read-only operation.
+
+        Raises:
+            Busy: The request cannot be accepted now; retry later.
+            Closed: The object, or its client, has been closed.
+        """
         if self._closed:
             raise Closed(CLOSED)
         queue = self._reads.get((consistency, bound_ms)) or self._queues.for_reads((consistency, bound_ms))
@@ -354,7 +370,11 @@ class ClientSession:
         self._next_deadline = min(self._next_deadline, deadline)
 
     def start(self, request: StandingRequest, now: Nanoseconds) -> None:
-        """Send a standing request, and keep it in flight until it is answered or removed. Raises: Closed."""
+        """Send a standing request, and keep it in flight until it is answered or removed.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         self.check_open()
         self.standing.add(request, now)
         self._dispatch(request, now)
@@ -412,8 +432,9 @@ class ClientSession:
             self._dispatch(request, now)
         if standing.maybe_check_leader(now):
             silent |= not standing.leader_announced
-            for replica in self.nodes.known if standing.leader_announced else ():
-                self._send_hello(replica)
+            if standing.leader_announced:
+                for replica in self.nodes.known:
+                    self._send_hello(replica)
             standing.leader_announced = False
         standing.schedule(now)
         return silent
@@ -553,7 +574,11 @@ class ClientSession:
         for request in (*self._queues.in_flight(), *self.standing.in_flight()):
             if request.attempts:
                 continue
-            if replica == self.nodes.leader if request.to_leader else self.nodes.read_from(replica):
+            if request.to_leader:
+                is_target = replica == self.nodes.leader
+            else:
+                is_target = self.nodes.read_from(replica)
+            if is_target:
                 self._dispatch(request, now)
 
     def unreachable(self, replica: ReplicaId, now: Nanoseconds) -> None:
@@ -671,7 +696,8 @@ class ClientSession:
         """Pass a RESULT or a FAILED to the request, and carry out its decision."""
         if kind == wire.RESULT:
             self.standing.remove(request)
-            if (following := request.handle_answer(content, number, now)) is not None:
+            following = request.handle_answer(content, number, now)
+            if following is not None:
                 self.start(following, now)
         elif request.handle_refusal(content[0], with_command(content[1], self._command), now):
             self._pause(request, now)
@@ -684,7 +710,8 @@ class ClientSession:
         except msgspec.ValidationError:
             return
         for number in numbers:
-            if isinstance(request := self._attempts.find(number, replica), StandingRequest):
+            request = self._attempts.find(number, replica)
+            if isinstance(request, StandingRequest):
                 request.handle_progress(position)
 
     def _take_result(self, request: InFlightRequest, replica: ReplicaId, content: Any, now: Nanoseconds) -> None:
@@ -741,9 +768,13 @@ class ClientSession:
         self._closed = True
         text = "the client was closed before the operation was done"
         for request in self._queues.in_flight():
-            for token in request.batch.waiting() if request.batch is not None else ():
-                harmless = request.kind == wire.READ or not request.maybe_applied
-                self._finish(token, Closed(text) if harmless else Unknown(UNKNOWN))
+            if request.batch is None:
+                continue
+            for token in request.batch.waiting():
+                if request.kind == wire.READ or not request.maybe_applied:
+                    self._finish(token, Closed(text))
+                else:
+                    self._finish(token, Unknown(UNKNOWN))
         for token in self._queues.clear():
             self._finish(token, Closed(text))
         self.standing.close(Closed("the client was closed"))
@@ -765,9 +796,15 @@ def timeout_error(kind: int, *, maybe_applied: bool, advice: str, reason: str = 
     """
     if kind == wire.WRITE and maybe_applied:
         return Unknown(f"{UNKNOWN}. {reason}" if reason else UNKNOWN)
-    said = f" (a node said: {complaint})" if complaint else ""
-    help_text = f". {reason}" if reason else f"{said}. What is wrong, and what helps: {advice}"
-    return Timeout(TIMEOUT + help_text) if kind == wire.READ else NoQuorum(NO_QUORUM + help_text)
+    if reason:
+        help_text = f". {reason}"
+    elif complaint:
+        help_text = f" (a node said: {complaint}). What is wrong, and what helps: {advice}"
+    else:
+        help_text = f". What is wrong, and what helps: {advice}"
+    if kind == wire.READ:
+        return Timeout(TIMEOUT + help_text)
+    return NoQuorum(NO_QUORUM + help_text)
 
 
 def is_error(value: Any) -> bool:
@@ -842,8 +879,9 @@ def outcome(
 ) -> tuple[list[tuple[Any, Any]], Batch | None]:
     """Match a batch's results to its callers. A scan's page gains the `replica` that sent it.
 
-    Returns: (token, value or exception) for each finished operation, and a batch to send again, if any. That batch has
-    the operations that were certainly not applied because the reply had no room left for their results.
+    Returns:
+        (token, value or exception) for each finished operation, and a batch to send again, if any. That batch has the
+            operations that were certainly not applied because the reply had no room left for their results.
     """
     tokens = batch.tokens
     if batch.pipeline:
@@ -851,7 +889,9 @@ def outcome(
             operation_error(op, value[0], value[1], command) if is_error(value) else value
             for op, value in zip(batch.ops, values, strict=True)
         ]
-        return [(tokens[0], done)] if tokens[0] is not GONE else [], None
+        if tokens[0] is GONE:  # the caller has timed out
+            return [], None
+        return [(tokens[0], done)], None
     if list not in map(type, values) and GONE not in tokens:  # no errors: nearly always
         return list(zip(tokens, values, strict=True)), None
     results: list[tuple[Any, Any]] = []
@@ -867,4 +907,6 @@ def outcome(
             again.append(i)
         else:
             results.append((token, operation_error(batch.ops[i], value[0], value[1], command)))
-    return results, batch.only(again) if again else None
+    if again:
+        return results, batch.only(again)
+    return results, None

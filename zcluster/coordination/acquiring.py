@@ -28,7 +28,7 @@ class Taken(Timeout):
 
 
 def revoke(lease: Any) -> Steps[bool]:
-    """Returns: whether the cluster answered. If not, the lease ends within its ttl."""
+    """Revoke a lease, and return whether the cluster answered. If it did not, the lease ends within its ttl."""
     try:
         yield lambda kv, _: lease.revoke(timeout=CALL_S_MIN)
     except Error:
@@ -62,7 +62,12 @@ class Acquisition:
         self._unrevoked: list[Any] = []
 
     def steps(self, value: str, ttl: float) -> Steps[Claim]:
-        """Raises: Taken; Timeout, if the cluster did not answer before the deadline."""
+        """Join the queue and wait for a turn, starting again after an outage or a lost lease.
+
+        Raises:
+            Taken: The lock was not free before the deadline.
+            Timeout: The cluster did not answer before the deadline.
+        """
         warned = False
         try:
             while True:
@@ -130,8 +135,13 @@ class Acquisition:
             self._line.vacate(lease)
 
     def _sleep_until(self, ready: Callable[[], bool]) -> Steps[None]:
-        """Sleep in the line. Past the deadline, stay only while the line moves: the lock may well be free. Returns
-        early if the waiter has to ask the store out of line. Raises: Taken."""
+        """Sleep in the client's line until `ready()`, or until the waiter has to ask the store out of turn.
+
+        Past the deadline, the waiter stays only while the line moves, because the lock may well be free.
+
+        Raises:
+            Taken: The deadline has passed, and others are ahead.
+        """
         line, waiter = self._line, self._waiter
         progress, stalled_at = -1, math.inf
         while True:

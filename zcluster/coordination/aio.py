@@ -43,7 +43,11 @@ class AsyncBaseLock(AsyncHolder):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Raises: LeaseExpired, unless the block has failed anyway."""
+        """Release the lock.
+
+        Raises:
+            LeaseExpired: The turn was lost, and the block has not raised an exception itself.
+        """
         try:
             await self.release()
         except LeaseExpired:

@@ -68,10 +68,14 @@ class _Claims(Generic[Guarded]):
         return {**self.__dict__, "_turns": {}}
 
     def _caller(self) -> Owner:
-        return calling_task() if self._in_loop else calling_thread()
+        if self._in_loop:
+            return calling_task()
+        return calling_thread()
 
     def _holdings(self) -> Holdings:
-        return holdings_of(self._client, asyncio.get_running_loop() if self._in_loop else None)
+        if self._in_loop:
+            return holdings_of(self._client, asyncio.get_running_loop())
+        return holdings_of(self._client, None)
 
     @property
     def held(self) -> bool:
@@ -90,7 +94,8 @@ class _Claims(Generic[Guarded]):
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Call `callback`, possibly in another thread, if the caller's turn is lost before it is released.
 
-        Raises: Conflict, if the caller is not the holder.
+        Raises:
+            Conflict: If the caller is not the holder.
         """
         check_callback(callback)
         self._holding(self._caller()).on_lost(callback)
@@ -100,7 +105,8 @@ class _Claims(Generic[Guarded]):
 
         Once another holder may have had a turn, it changes nothing and its result is false.
 
-        Raises: Conflict, if the caller is not the holder.
+        Raises:
+            Conflict: If the caller is not the holder.
         """
         claim = self._holding(self._caller()).claim
         return self._guarded(claim.key, claim.token)
@@ -121,7 +127,8 @@ class _Claims(Generic[Guarded]):
     @shielded
     def _find(self, owner: Owner) -> Holding | None:
         """The owner's turn. One whose own object no longer exists passes to this object of the same name."""
-        if turns := self._turns.get((os.getpid(), owner)):
+        turns = self._turns.get((os.getpid(), owner))
+        if turns:
             return turns[0]
         if owner is None:
             return None
@@ -147,19 +154,36 @@ class _Claims(Generic[Guarded]):
             self._turns[key] = remaining
 
     def _deadline(self, timeout: float | None, blocking: bool) -> float:
-        """Check the arguments of `acquire`. Returns: when to give up, in monotonic seconds."""
+        """Check the arguments of `acquire`.
+
+        Returns:
+            When to give up, in monotonic seconds.
+        """
         check_blocking(blocking, timeout)
-        return time.monotonic() + (self._seconds(timeout) if blocking else 0)
+        if not blocking:
+            return time.monotonic()
+        return time.monotonic() + self._seconds(timeout)
 
     def _seconds(self, timeout: float | None) -> float:
-        return self._timeout if timeout is None else checked_timeout(timeout)
+        if timeout is None:
+            return self._timeout
+        return checked_timeout(timeout)
 
     def _check_deadlock(self, holdings: Holdings, deadline: float) -> None:
-        """Raises: Conflict, if the running thread or task would wait for itself."""
+        """Refuse to wait for a lock that the caller holds.
+
+        Raises:
+            Conflict: The running thread or task would wait for itself.
+        """
         queue = self._queue
-        own = [one for prefix in {queue.prefix, *queue.rivals} for one in holdings.of(self._caller(), prefix)]
+        own: list[Holding] = []
+        for prefix in {queue.prefix, *queue.rivals}:
+            own += holdings.of(self._caller(), prefix)
         same_object = any(one.handle() is self for one in own)
-        if same_object or len(own) >= (queue.capacity if isinstance(queue, SemaphoreQueue) else 1):
+        holds_every_place = bool(own)
+        if isinstance(queue, SemaphoreQueue):
+            holds_every_place = len(own) >= queue.capacity
+        if same_object or holds_every_place:
             error = Conflict if same_object or deadline == math.inf else HeldByCaller
             raise error(
                 f"{own[0].queue.name} is held by this thread or task already; release it first{self._advice_on_threads}"
@@ -168,8 +192,13 @@ class _Claims(Generic[Guarded]):
     def _acquire(
         self, owner: Owner, value: str, timeout: float | None, blocking: bool, deadline: float
     ) -> Steps[int | None]:
-        """Returns: the token; None if it is taken and the call is not blocking."""
-        holdings, queue = self._holdings(), self._queue
+        """Wait for a turn, and record that `owner` holds it.
+
+        Returns:
+            The fencing token, or None if the lock is taken and the call is not blocking.
+        """
+        holdings = self._holdings()
+        queue = self._queue
         line = holdings.line(queue)
         try:
             self._check_deadlock(holdings, deadline)
@@ -177,7 +206,9 @@ class _Claims(Generic[Guarded]):
             if blocking:
                 raise
             return None
-        pipelines = holdings.pipelines if len(value) <= MERGED_VALUE_MAX else holdings.kv
+        pipelines = holdings.pipelines
+        if len(value) > MERGED_VALUE_MAX:
+            pipelines = holdings.kv
         wakeup = asyncio.Event() if self._in_loop else Doorbell()
         try:
             claim = yield from Acquisition(pipelines, queue, line, wakeup, deadline).steps(value, self._ttl)
@@ -207,8 +238,15 @@ class _Claims(Generic[Guarded]):
 
 
 def check_kind(client: HasKV, name: str, *, in_loop: bool) -> None:
-    """Check the client of the class with this name. Raises: WrongType."""
-    check_client(client, name, in_loop=in_loop, twin=name.removeprefix("Async") if in_loop else f"Async{name}")
+    """Check the client of the class with this name.
+
+    Raises:
+        WrongType: A value has the wrong type.
+    """
+    twin = f"Async{name}"
+    if in_loop:
+        twin = name.removeprefix("Async")
+    check_client(client, name, in_loop=in_loop, twin=twin)
 
 
 _in_line: Final[set[tuple[int, str]]] = set()
@@ -235,7 +273,8 @@ class Holder(_Claims["Transaction"]):
     def transaction_for(self, token: int) -> Transaction:
         """Return a `transaction` for a thread, process or task that works for the holder with this token.
 
-        Raises: LeaseExpired, if that holder's turn is over.
+        Raises:
+            LeaseExpired: If that holder's turn is over.
         """
         return run(self._client.kv, self._guarded_for(token))
 

@@ -23,7 +23,10 @@ DELETED_AT_ONCE: Final = 1_000
 
 
 def key_text(key: object) -> str:
-    """A key as text that tells its type; keys that are equal have the same, as in any dictionary. Raises: WrongType.
+    """A key as text that tells its type; keys that are equal have the same, as in any dictionary.
+
+    Raises:
+        WrongType: A value has the wrong type.
 
     >>> key_text("1"), key_text(1), key_text(1.0), key_text(("a", 2))
     ('"1"', '1', '1', '["a",2]')
@@ -163,7 +166,11 @@ class Dict(MutableMapping[K, V]):
         raise KeyError("popitem(): the dictionary is empty")
 
     def update(self, other: Mapping[K, V] | Iterable[tuple[K, V]] = (), /, **more: V) -> None:  # type: ignore[override]
-        """Apply all changes atomically. Raises: TooLarge, if there are more than fit into a transaction."""
+        """Apply all changes atomically.
+
+        Raises:
+            TooLarge: If there are more than fit into a transaction.
+        """
         pairs: dict[Any, V] = dict(other.items() if isinstance(other, Mapping) else other)
         pairs.update(more)
         if not pairs:

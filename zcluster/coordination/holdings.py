@@ -118,7 +118,11 @@ class Holdings:
             return [holding for owned in self._by_owner.values() for holding in owned]
 
     def close_lines(self) -> list[str]:
-        """Let no waiter get its turn any more. Returns: the waiters' keys."""
+        """Let no waiter get its turn any more.
+
+        Returns:
+            The waiters' keys.
+        """
         with self._mutex:
             return [key for line in list(self._lines.values()) for key in line.close()]
 
@@ -130,7 +134,11 @@ class Holdings:
         holding.claim.lease.on_lost(holding.lose)
 
     def remove(self, holding: Holding, *, vacate: bool = True) -> bool:
-        """End a holding; with `vacate`, wake this client's next waiter. Returns: False if it had ended before."""
+        """End a holding; with `vacate`, wake this client's next waiter.
+
+        Returns:
+            False if it had ended before.
+        """
         with self._mutex:
             if holding.ended:
                 return False
@@ -145,7 +153,10 @@ class Holdings:
             return True
 
     def release(self, holdings: Sequence[Holding]) -> Steps[bool]:
-        """Returns: whether all were held to the end. If the cluster does not answer they end within their ttl."""
+        """End these turns, and return whether all were held to the end.
+
+        If the cluster does not answer, they end within their ttl.
+        """
         removed = [self.remove(holding, vacate=False) for holding in holdings]
         intact = all(removed) and all(holding.claim.lease.alive for holding in holdings)
         if isinstance(self._guard, asyncio.Task) and not self._by_owner and self._guard is not calling_task():
@@ -296,7 +307,11 @@ liveness.after_fork(_reset_after_fork)
 
 
 def holdings_of(client: Any, loop: asyncio.AbstractEventLoop | None) -> Holdings:
-    """Raises: Closed."""
+    """Return a client's holdings for its threads, or for one event loop.
+
+    Raises:
+        Closed: The client has been closed.
+    """
     kv = client.kv
     with _registry_mutex:
         holdings = _registry.get((id(kv), id(loop)))

@@ -137,7 +137,7 @@ class Line:
             return len(self._queued) + len(self._joining) + bisect_left(self._outside, waiter.number, key=_by_number)
 
     def close(self) -> list[str]:
-        """Returns: the waiters' keys."""
+        """Admit no further waiter, and return the keys of those that have joined the store's queue."""
         with self._mutex:
             self.closed = True
             return [waiter.key for waiter in self._queued]
@@ -176,7 +176,11 @@ class Line:
             self._blocked.discard(waiter)
 
     def stay_overdue(self, waiter: Waiter) -> bool:
-        """Keep a waiter past its timeout, unless the line is blocked. Returns: whether it stays."""
+        """Keep a waiter past its timeout, unless the line is blocked.
+
+        Returns:
+            Whether it stays.
+        """
         with self._mutex:
             if self._blocked:
                 return False

@@ -82,14 +82,23 @@ class BaseLock(Holder):
 
         Without any timeout, the wait also outlasts outages of the cluster.
 
-        Returns: The fencing token, a number above 0. With `blocking=False`, None if the lock is taken.
-        Raises: Timeout; Conflict, if this thread is already a holder.
+        Returns:
+            The fencing token, a number above 0. With `blocking=False`, None if the lock is taken.
+
+        Raises:
+            Timeout: The time limit has passed.
+            Conflict: If this thread is already a holder.
         """
         return self._take(holder_name(self._who), timeout, blocking)
 
     @shielded
     def release(self) -> None:
-        """End this thread's turn. Raises: Conflict, if it is not a holder; LeaseExpired, if the turn was lost."""
+        """End this thread's turn.
+
+        Raises:
+            Conflict: If it is not a holder.
+            LeaseExpired: If the turn was lost.
+        """
         self._give_back()
 
     def holders(self) -> list[str]:
@@ -103,7 +112,11 @@ class BaseLock(Holder):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Release. Raises: LeaseExpired, if the turn was lost and the block did not raise itself."""
+        """Release.
+
+        Raises:
+            LeaseExpired: If the turn was lost and the block did not raise itself.
+        """
         try:
             self.release()
         except LeaseExpired:
@@ -213,8 +226,13 @@ class Election(Holder):
 
         Args:
             value: The result of `leader` while this thread leads, such as a name or an address.
-        Returns: The fencing token; see Lock.
-        Raises: Timeout; Conflict, if this thread is already the leader.
+
+        Returns:
+            The fencing token; see Lock.
+
+        Raises:
+            Timeout: The time limit has passed.
+            Conflict: If this thread is already the leader.
         """
         token = self._take(text(value, "a candidate's value"), timeout, blocking=True)
         assert token is not None
@@ -222,7 +240,12 @@ class Election(Holder):
 
     @shielded
     def resign(self) -> None:
-        """Step down. Raises: Conflict, if this thread is not the leader; LeaseExpired, if it lost the role."""
+        """Step down.
+
+        Raises:
+            Conflict: If this thread is not the leader.
+            LeaseExpired: If it lost the role.
+        """
         self._give_back()
 
     def leader(self) -> str | None:

@@ -71,7 +71,11 @@ class Entry(NamedTuple):
 
 
 def path(kind: str, name: str) -> str:
-    """The prefix of all keys of this lock, dictionary or service, and of no other. Raises: WrongType, InvalidInput.
+    """The prefix of all keys of this lock, dictionary or service, and of no other.
+
+    Raises:
+        WrongType: A value has the wrong type.
+        InvalidInput: The input is invalid.
 
     >>> path("lock", "jobs/nightly")
     'zcluster/lock/jobs%2Fnightly/'
@@ -152,7 +156,11 @@ class Queue:
     def _join(
         self, pipeline: Any, lease: Any, value: str, clock_ns: int, *counted: str
     ) -> Steps[tuple[Ticket, list[Any]]]:
-        """Returns: the ticket, and the first page of each `counted` prefix."""
+        """Put the waiter's key into the store's queue.
+
+        Returns:
+            The ticket, and the first page of each `counted` prefix.
+        """
         ticket_id = f"{(1 << 63) - clock_ns:016x}-{lease.id:016x}"
         key = self._queue_prefix + ticket_id
         pipeline.put(key, value.encode(), lease=lease)
@@ -178,7 +186,11 @@ class Queue:
     def wait(self, ticket: Ticket) -> Steps[int]:
         """Wait for the ticket's turn.
 
-        Returns: the highest token whose turn has come as well. Raises: LeaseExpired, if the ticket's key is gone.
+        Returns:
+            The highest token whose turn has come as well.
+
+        Raises:
+            LeaseExpired: If the ticket's key is gone.
         """
         while True:
             revision, ahead = yield from self._ahead(ticket, 1)
@@ -189,7 +201,8 @@ class Queue:
     def _ahead(self, ticket: Ticket, enough: float) -> Steps[tuple[int, list[Entry]]]:
         """Find the earlier keys, in order of arrival: all, or at least `enough`.
 
-        Returns: a revision from before they were read (0 if there is none to read), and the keys.
+        Returns:
+            A revision from before they were read (0 if there is none to read), and the keys.
         """
 
         def read(kv: Any, seconds: float) -> Any:
@@ -222,7 +235,11 @@ class Queue:
         return revision, sorted(ahead)
 
     def take(self, ticket: Ticket) -> Steps[Claim]:
-        """Begin the turn that has come. Raises: LeaseExpired."""
+        """Begin the turn that has come.
+
+        Raises:
+            LeaseExpired: The lease has ended.
+        """
         yield from ()
         return Claim(ticket.lease, self.prefix + ticket.id, ticket.token)
 

@@ -36,10 +36,13 @@ _STAMP: Final = b" Python %d.%d" % sys.version_info[:2]
 
 
 def dump(value: object, what: str = "", *, without: type | None = None) -> bytes:
-    """Pickle a value. Raises: Unpicklable, which calls the value `what`.
+    """Pickle a value.
 
     Args:
         without: A class that is neither stored nor named. `load` is given the class to use in its place.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled. This calls the value `what`.
     """
 
     def leave_out(part: object) -> Any:

@@ -93,7 +93,12 @@ class Machine(Protocol):
         """Do one bounded slice of background work, and return whether more remains."""
 
     def restore(self, chunks: Iterator[bytes]) -> None:
-        """Replace the whole state with the output of `Snapshot.chunks`. Raises: FormatTooNew, ValueError (damaged)."""
+        """Replace the whole state with the output of `Snapshot.chunks`.
+
+        Raises:
+            FormatTooNew: The data was written by a newer version of zcluster.
+            ValueError: Damaged.
+        """
 
     def state_hash(self) -> str:
         """Hash the logical state, equally on all replicas at the same index. This is O(n), for checks only."""

@@ -90,7 +90,9 @@ class SessionMachine:
             frame = _decode_frame(data)
         except (ValueError, RecursionError):  # msgspec's errors and UnicodeDecodeError are ValueErrors
             return None
-        return frame if _SCALARS.issuperset(map(type, chain.from_iterable(frame.ops))) else None
+        if not _SCALARS.issuperset(map(type, chain.from_iterable(frame.ops))):
+            return None
+        return frame
 
     def _apply_frame(self, data: bytes) -> bytes:
         if len(data) > FRAME_BYTES_MAX:
@@ -142,7 +144,8 @@ class SessionMachine:
 
     def take_mark(self) -> bool:
         """See Machine.take_mark."""
-        marked, self._marked = self._marked, False
+        marked = self._marked
+        self._marked = False
         return marked
 
 
@@ -169,8 +172,12 @@ class ServiceHost(SessionMachine):
         self.services = {service.name: service for service in (first, *others)}
         if len(self.services) <= len(others):
             raise ValueError("a service is registered twice; remove one of the registrations")
-        self.first, self._others, self._all = first, others, (first, *others)
-        self._owners = {code: service for service in others for code in service.operations.rows}
+        self.first = first
+        self._others = others
+        self._all = (first, *others)
+        self._owners: dict[int, Service] = {}
+        for service in others:
+            self._owners.update(dict.fromkeys(service.operations.rows, service))
         self._apply_operations = first.apply
         self._begin(self.version)
 
@@ -198,7 +205,8 @@ class ServiceHost(SessionMachine):
     def _decode(self, data: bytes) -> CheckedFrame[Any] | None:
         if len(data) >= BULK_BYTES_MIN:
             for service in self._all:
-                if (frame := service.decode_bulk(data)) is not None:
+                frame = service.decode_bulk(data)
+                if frame is not None:
                     return frame
         return super()._decode(data)
 
@@ -263,8 +271,11 @@ class ServiceHost(SessionMachine):
     def restore(self, chunks: Iterator[bytes]) -> None:
         """See Machine.restore. After an error the state is unchanged."""
         state = read_snapshot(chunks, self.first, self._others, self.sessions.sessions_max)
-        self.version, self.index, self.sessions = state.version, state.last_index, state.sessions
-        self._results, self._unfinished = [], False
+        self.version = state.version
+        self.index = state.last_index
+        self.sessions = state.sessions
+        self._results = []
+        self._unfinished = False
         self._host(state.first, state.others)
 
     def start_new_cluster(self, cluster_id: str) -> None:
@@ -274,7 +285,8 @@ class ServiceHost(SessionMachine):
         the same state, may have given out ids since. One of their clients whose registration arrives here late must not
         get its old id back, or frames that were applied there would be applied here once more.
         """
-        ended, self.sessions = self.sessions, Sessions(self.sessions.sessions_max)
+        ended = self.sessions
+        self.sessions = Sessions(ended.sessions_max)
         self.sessions.now_ms = ended.now_ms
         self.sessions.registrations = ended.registrations + 1 + crc32(cluster_id.encode()) % NEW_IDS
         for service in self._all:

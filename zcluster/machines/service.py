@@ -194,7 +194,11 @@ class Service(ABC):
         return [run_operation(op, self._logged, self.applied) for op in ops]
 
     def query(self, ops: list[Any]) -> list[Any]:
-        """Run read-only operations on the applied state, and return one result for each. Raises: NotNow."""
+        """Run read-only operations on the applied state, and return one result for each.
+
+        Raises:
+            NotNow: The service has work to do first, so the query must be repeated later.
+        """
         return [run_operation(op, self._queries, self.queried) for op in ops]
 
     def maintain(self) -> bool:

@@ -184,8 +184,13 @@ class Sessions:
         return list(self._table.items())
 
     def load(self, rows: list[list[Any]]) -> None:
-        """Add rows [session, nonce, last_ms, floor, [id, result, ...]] of a snapshot, in its order; a session with many
-        results continues in the next row. Raises: ValueError."""
+        """Add a snapshot's rows [session, nonce, last_ms, floor, [id, result, ...]], in their order.
+
+        A session with many results continues in the next row.
+
+        Raises:
+            ValueError: The data is malformed.
+        """
         for session_id, nonce, last_ms, floor, pairs in rows:
             if not all(type(number) is int for number in (session_id, nonce, last_ms, floor)):
                 raise ValueError("a session of the wrong type")

@@ -226,14 +226,24 @@ class SnapshotSummary(msgspec.Struct, frozen=True):
 
 
 def summarize(chunks: Iterable[bytes]) -> SnapshotSummary:
-    """Read a whole snapshot, keep nothing of it. Raises: FormatTooNew, ValueError (damaged)."""
+    """Read a whole snapshot, keep nothing of it.
+
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+        ValueError: Damaged.
+    """
     stream = _contents(chunks)
     first = next(stream, None)
     return _summary(first, (*deque(stream, maxlen=1), (HEADER, None))[0])
 
 
 def summary_of(first: bytes, last: bytes) -> SnapshotSummary:
-    """Summarize a snapshot from the first and the last chunk alone. Raises: FormatTooNew, ValueError (damaged)."""
+    """Summarize a snapshot from the first and the last chunk alone.
+
+    Raises:
+        FormatTooNew: The data was written by a newer version of zcluster.
+        ValueError: Damaged.
+    """
     return _summary(_content(first)[1:], _content(last)[1:])
 
 
@@ -278,7 +288,11 @@ class _Chunks:
 
 
 def _contents(chunks: Iterable[bytes]) -> Iterator[tuple[int, Any]]:
-    """(kind, content) of every chunk, checked for damage, gaps and order. Raises: ValueError."""
+    """Yield the kind and content of every chunk.
+
+    Raises:
+        ValueError: A chunk is damaged, missing or out of order.
+    """
     for expected, chunk in enumerate(chunks):
         sequence, kind, content = _content(chunk)
         if sequence != expected:
@@ -287,7 +301,11 @@ def _contents(chunks: Iterable[bytes]) -> Iterator[tuple[int, Any]]:
 
 
 def _content(chunk: bytes) -> tuple[int, int, Any]:
-    """(sequence number, kind, content) of one chunk. Raises: ValueError."""
+    """Return the sequence number, kind and content of one chunk.
+
+    Raises:
+        ValueError: The chunk is damaged.
+    """
     body = memoryview(chunk)[4:]
     if len(chunk) < 5 or crc32(body) != int.from_bytes(chunk[:4], "little"):
         raise ValueError("snapshot is damaged: checksum of a chunk")

@@ -78,7 +78,11 @@ def main(arguments: list[str]) -> int:
 
 
 def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
-    """Open the store, take a new incarnation, restore the state machine, build the core. Raises: StorageError."""
+    """Open the store, take a new incarnation, restore the state machine, build the core.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
+    """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files()
     exit_with_owner()

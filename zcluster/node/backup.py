@@ -46,7 +46,11 @@ FIRST_EPOCH: Final = 1
 
 def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> CheckpointReader:
     """The newest checkpoint of a node, if it covers an index. It stays readable while it is open, even if it is pruned
-    meanwhile. Raises: StorageError."""
+    meanwhile.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
+    """
     for look in range(_LOOKS):
         try:
             newest = list_checkpoints(disk, checkpoints)[:1]
@@ -98,7 +102,11 @@ def file_directories(disk: Disk, spec: ClusterSpec, first: str) -> list[FileDire
 def manifest_of(
     spec: ClusterSpec, node: str, checkpoint: CheckpointReader, *, zcluster: str, created_ms: int
 ) -> Manifest:
-    """The manifest of a backup that `node` gives. zcluster: version of the program. Raises: StorageError."""
+    """The manifest of a backup that `node` gives. zcluster: version of the program.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
+    """
     meta, summary = checkpoint.meta, _summary(checkpoint)
     return Manifest(
         zcluster=zcluster,
@@ -157,7 +165,11 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     Use this only to seed a new cluster after the old one has lost its majority. Any entry in the log may have been
     committed and acknowledged, and no replica is left to tell, so all of them count.
 
-    `machine`: a new one, to be filled. Raises: StorageError (nothing can be read), FormatTooNew.
+    `machine`: a new one, to be filled.
+
+    Raises:
+        StorageError: Nothing can be read.
+        FormatTooNew: The data was written by a newer version of zcluster.
     """
     recovered = store.recovered
     machine = machine or machine_for(spec.initial_settings)
@@ -219,7 +231,13 @@ class SeedState(msgspec.Struct, frozen=True):
 
 
 def from_backup(backup: Backup, settings: Settings) -> SeedState:
-    """Load a backup for a cluster with these settings. Raises: DamagedBackup, FormatTooNew, ValueError."""
+    """Load a backup for a cluster with these settings.
+
+    Raises:
+        DamagedBackup: The file is truncated or modified.
+        FormatTooNew: A newer release has written it.
+        ValueError: Its state is malformed.
+    """
     machine = machine_for(settings)
     machine.restore(backup.chunks())
     return SeedState(machine, backup.manifest.index, backup.manifest.log_time_ms, backup.read_file)
@@ -239,8 +257,13 @@ def seed_nodes(
         disk_of: the disk of a node, by its name. The directories that `spec` names there are absent or empty.
         progress: of copying the files.
         lost: if given, a damaged file is reported here and left out. The state still names it, so reading it fails.
-    Returns: where the log begins. The sessions in `seed.machine` have ended.
-    Raises: Conflict, StorageError.
+
+    Returns:
+        Where the log begins. The sessions in `seed.machine` have ended.
+
+    Raises:
+        Conflict: The request conflicts with the current state.
+        StorageError: Stored data cannot be read or written.
     """
     machine, settings = seed.machine, spec.settings
     machine.start_new_cluster(spec.cluster_id)

@@ -94,7 +94,12 @@ class ReplicaView(Protocol):
         """Raise NotLeader unless this replica leads."""
 
     def after_barrier(self, waiter: Waiter, parked: Parked) -> None:
-        """Answer a request once a read barrier has confirmed the leadership. Raises: NotLeader, Busy."""
+        """Answer a request once a read barrier has confirmed the leadership.
+
+        Raises:
+            NotLeader: This replica is not the leader.
+            Busy: The request cannot be accepted now; retry later.
+        """
 
     def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes], remedy: str) -> None:
         """Answer a request from a file of the service (see `files.effects.FileRead`). The duty is done with it.
@@ -136,7 +141,13 @@ class LeaderDuty(ABC, Generic[S]):
         return
 
     def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
-        """Answer a request, or park it and return None. Raises: NotLeader, Busy, InvalidInput, which refuse it."""
+        """Answer a request, or park it and return None. Each of the errors refuses the request.
+
+        Raises:
+            NotLeader: This replica does not lead.
+            Busy: The request cannot be accepted now.
+            InvalidInput: The request is malformed.
+        """
         return failure(waiter, f"unknown request kind {kind}")
 
     def clients_to_probe(self, kind: int) -> set[bytes]:

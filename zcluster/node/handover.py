@@ -1,4 +1,7 @@
-"""When a leader gives its leadership away by itself. Pure.
+"""Decides when a leader transfers its leadership to another replica of its own accord. Pure.
+
+`Replica` asks this policy while it leads: `strained` at the end of each turn of the server's loop, `maybe_hand_over` at
+its deadlines, and `files_fail` when owned files cannot be written. The reasons for a transfer are:
 
     stuck disk     nothing submitted became durable for half an election timeout, while a majority without this replica
                    holds more on its disks than this one (the commit index is past what is durable here)
@@ -6,9 +9,9 @@
     preference     another replica is preferred, is heard, and has kept up for a while
 
 A stuck disk that stops all replicas is no reason to hand over: nothing commits then, and no election could succeed.
-A loop that hangs for longer is replaced by its followers' timeouts; here it is about one that hangs again and again.
-A preferred leader that was given up for one of these reasons would be back, and be given up again, in a circle: each
-time that this replica hands back, it waits twice as long for the next.
+If a loop hangs for longer, the followers' timeouts replace the leader; this policy concerns repeated shorter hangs.
+A preferred leader that has stepped down for one of these reasons would soon get the leadership back, and lose it again.
+So each time that this replica hands back, it waits twice as long before it does so again.
 
 Not here: how leadership is transferred (consensus), and the measuring (`server`).
 """
@@ -31,11 +34,12 @@ STEADY_MAX: Final[Nanoseconds] = 300_000 * MS
 
 
 class HandoverPolicy:
-    """When one replica lets another one lead.
+    """Decides, for one replica, when it lets another one lead.
 
     Args:
         preferred: the replica that should lead if it can; 0: no preference.
         election_timeout: NEVER: no strain is a reason.
+
     Attributes:
         tolerance: how long a stuck disk, or one turn of the loop, may take before it counts.
     """
@@ -57,8 +61,15 @@ class HandoverPolicy:
     def strained(
         self, core: Consensus, stuck_since: Nanoseconds, late: Nanoseconds, now: Nanoseconds
     ) -> tuple[str, str] | None:
-        """How the disk and the loop do. `stuck_since`: nothing submitted became durable since then (NEVER: nothing
-        waits). `late`: how long the last turn took. Returns: (code, text) if leadership is being handed over."""
+        """Hand the leadership over if the disk is stuck or the loop keeps hanging.
+
+        Args:
+            stuck_since: No submitted write has become durable since this time. NEVER if no write is waiting.
+            late: The duration of the last turn.
+
+        Returns:
+            (code, text) if leadership is being handed over.
+        """
         if stuck_since < now and self.disk_stuck(core, stuck_since, now):
             return "disk_stuck", f"the disk has not answered for {(now - stuck_since) // MS} ms"
         if late >= self.tolerance and self.lagged(core, late, now):
@@ -66,8 +77,11 @@ class HandoverPolicy:
         return None
 
     def disk_stuck(self, core: Consensus, since: Nanoseconds, now: Nanoseconds) -> bool:
-        """Nothing that was submitted has become durable since then. Returns: whether leadership is being handed over
-        because of that."""
+        """Nothing that was submitted has become durable since then.
+
+        Returns:
+            Whether leadership is being handed over because of that.
+        """
         if not core.is_leader or now - since < self.tolerance or now < self._again_at:
             return False
         status = core.status()
@@ -77,14 +91,22 @@ class HandoverPolicy:
         return _transfer(core, NO_REPLICA, now)
 
     def files_fail(self, core: Consensus, now: Nanoseconds) -> bool:
-        """The replica has stopped applying, because it cannot write its files. Returns: as `disk_stuck`."""
+        """The replica has stopped applying, because it cannot write its files.
+
+        Returns:
+            As `disk_stuck`.
+        """
         if not core.is_leader or now < self._lag_again_at:
             return False
         self._lag_again_at = now + LAG_REST  # the others may share the disk
         return _transfer(core, NO_REPLICA, now)
 
     def lagged(self, core: Consensus, span: Nanoseconds, now: Nanoseconds) -> bool:
-        """A turn of the loop took `span`, or came so much too late. Returns: as `disk_stuck`."""
+        """A turn of the loop took `span`, or came so much too late.
+
+        Returns:
+            As `disk_stuck`.
+        """
         if span < self.tolerance:
             return False
         self._lags.append(now)
@@ -105,7 +127,11 @@ class HandoverPolicy:
         return self._look_at if self._preferred and core.is_leader else NEVER
 
     def maybe_hand_over(self, core: Consensus, now: Nanoseconds) -> bool:
-        """Hand over to the preferred replica if it could lead as well. Returns: whether that was begun."""
+        """Hand over to the preferred replica if it could lead as well.
+
+        Returns:
+            Whether that was begun.
+        """
         if not self._preferred or not core.is_leader:
             self._steady_since = NEVER
             return False

@@ -84,8 +84,10 @@ class EventRecorder:
         core = replica.core
         self._seen = (core.term, core.leader)
         self._evidence = (core.commit_index, core.quorum_time)
-        self._previous: str | None = before[0] if before else None  # the last leader there was
-        self._served: Nanoseconds | None = before[1] if before else None  # when one was last seen to serve
+        self._previous: str | None = None  # the name of the latest leader
+        self._served: Nanoseconds | None = None  # when a leader was last seen to serve
+        if before:
+            self._previous, self._served = before
         self._exited: dict[ReplicaId, Nanoseconds] = {}  # since the last change of leader: when it was noticed
         self._taking_over: dict[str, Any] | None = None  # facts of the leader event that is to come
         self._exit_noticed: Nanoseconds | None = None  # of the leader before
@@ -161,7 +163,8 @@ class EventRecorder:
         times = {"without_service_ms": since, "since_exit_ms": self._exit_noticed}
         measured = {name: round((now - begin) / MS, 1) for name, begin in times.items() if begin is not None}
         self.record("leader", **facts, **measured)
-        self._unserved += now - since if since is not None else 0
+        if since is not None:
+            self._unserved += now - since
         if self._taking_over is not None:
             self._leader_changes += 1
             self._on_lead(True)
@@ -169,17 +172,21 @@ class EventRecorder:
         self._served_at(now)
 
     def _served_at(self, at: Nanoseconds) -> None:
-        """A leader served then."""
+        """Note that a leader was serving at this time."""
         core = self._replica.core
         self._evidence = (core.commit_index, core.quorum_time)
-        self._served, self._stopped = at, False
+        self._served = at
+        self._stopped = False
 
     def _leader_changed(self, now: Nanoseconds) -> None:
-        """The term or the leader has changed."""
+        """Record a step down or an election, after the term or the leader has changed."""
         core = self._replica.core
-        (term, leader), self._seen = self._seen, (core.term, core.leader)
+        term, leader = self._seen
+        self._seen = (core.term, core.leader)
         if leader == self._me and core.leader != self._me:
-            unserved = None if self._served is None else round((now - self._served) / MS, 1)
+            unserved = None
+            if self._served is not None:
+                unserved = round((now - self._served) / MS, 1)
             self.record("stepped_down", term=term, unserved_ms=unserved)
             self._on_lead(False)
         if core.leader == self._me:
@@ -198,7 +205,8 @@ class EventRecorder:
                 self._served = now  # it serves from about now on, as far as we know
 
     def _record_members(self) -> None:
-        before, self._configuration = self._configuration, self._replica.applied.configuration
+        before = self._configuration
+        self._configuration = self._replica.applied.configuration
         after = self._configuration
         if self._replica.core.is_leader and (before.voters, before.learners) != (after.voters, after.learners):
             voters = [self._name(replica) for replica in after.voters]
@@ -279,15 +287,21 @@ LOG_MAX: Final = 500
 def describe_log(replica: Replica, completion: Completion, count: int) -> dict[str, Any]:
     """Describe the end of the log, for displays. A status includes this only on request.
 
-    Returns: "log": {"first": first index that is still here, "last": last one, "durable": up to here it is on disk,
-        "runs": [[first, last, term or ballot], ...] of the last `count` entries; slots that hold nothing are left out}.
+    Returns:
+        "log": {"first": first index that is still here, "last": last one, "durable": up to here it is on disk, "runs":
+            [[first, last, term or ballot], ...] of the last `count` entries; slots that hold nothing are left out}.
     """
     core = replica.core
     if not isinstance(core, Core):
         return {}
     log = core.log
-    last = log.highest if isinstance(log, Slots) else log.last_index
-    term_at = log.ballot if isinstance(log, Slots) else log.term
+    term_at: Callable[[int], int | None]
+    if isinstance(log, Slots):
+        last = log.highest
+        term_at = log.ballot
+    else:
+        last = log.last_index
+        term_at = log.term
     runs: list[list[int]] = []
     for index in range(max(log.first_index, last + 1 - min(count, LOG_MAX)), last + 1):
         term = term_at(index)
@@ -297,7 +311,9 @@ def describe_log(replica: Replica, completion: Completion, count: int) -> dict[s
             runs[-1][1] = index
         else:
             runs.append([index, index, term])
-    durable = last if completion.seq == core.unstable.seq else min(last, core.unstable.durable_index)
+    durable = last
+    if completion.seq != core.unstable.seq:
+        durable = min(last, core.unstable.durable_index)
     return {"log": {"first": log.first_index, "last": last, "durable": durable, "runs": runs}}
 
 

@@ -47,8 +47,16 @@ class AddressBook:
         self.refresh_at = NEVER if self._all_known() else 0
 
     def refresh(self, now: Nanoseconds) -> bool:
-        """Read the description again. Returns: whether it was taken over: not if this replica is none of its nodes,
-        for then it was removed and has not been told yet. Raises: Error, OSError; it is tried again all the same."""
+        """Read the cluster's description again. After an error, it is still tried again later.
+
+        Returns:
+            Whether the new description is in use. It is not if this replica is none of its nodes: the replica has then
+            been removed, and has not been told yet.
+
+        Raises:
+            Error: The description is missing or damaged.
+            OSError: It cannot be read.
+        """
         self.refresh_at = now + REFRESH_EVERY
         fresh = load_spec(self.spec.directory)
         if self._me not in {(node.name, node.replica_id) for node in fresh.nodes}:
@@ -134,7 +142,11 @@ class InjectedFaults(Generic[MessageT]):
         self._watches: dict[ReplicaId, ProcessWatch] = {}  # the processes that rules are about
 
     def order(self, body: bytes, now: Nanoseconds) -> tuple[int, Any]:
-        """Apply a request to inject or lift network faults. Returns: kind and content of the answer."""
+        """Apply a request to inject or lift network faults.
+
+        Returns:
+            Kind and content of the answer.
+        """
         try:
             order = decode_order(body)
         except wire.DecodeError as error:

@@ -248,7 +248,10 @@ class AfterPersistQueue:
         for to, message in messages:
             key = to, type(message)
             earlier = kept.pop(key, None)
-            kept[key] = earlier if earlier is not None and _says_more(earlier[1], message) else (to, message)
+            if earlier is not None and _says_more(earlier[1], message):
+                kept[key] = earlier
+            else:
+                kept[key] = (to, message)
         return ()
 
     def persisted(self, seq: int) -> list[Addressed]:
@@ -314,7 +317,8 @@ class Applied:
             self.configuration = _decode_configuration(entry)
         elif entry.kind != KIND_NOOP:
             raise _too_new(entry, f"has kind {entry.kind}")
-        self.index, self.epoch = entry.index, entry.epoch
+        self.index = entry.index
+        self.epoch = entry.epoch
         return results
 
     def _apply_frames(self, entry: Entry) -> list[bytes]:
@@ -574,16 +578,19 @@ class Replica:
         is_wanted = self.applied.index > self.checkpoints.index or (self.checkpoints.repeat and self.applied.index > 0)
         if not is_wanted or not self.applied.configuration.voters:
             return False
-        meta, snapshot = self.applied.meta, self.applied.machine.capture()
+        meta = self.applied.meta
+        snapshot = self.applied.machine.capture()
         self.checkpoints.begin(meta)
-        self._held_capture, self.captured_files = (meta, snapshot), snapshot.files
+        self._held_capture = (meta, snapshot)
+        self.captured_files = snapshot.files
         self._release_capture()
         return True
 
     def _release_capture(self) -> None:
         """Let the captured checkpoint be written, if the files that it names are durable."""
         if self._held_capture is not None and self.unwritten.parts.keys().isdisjoint(self.captured_files):
-            self._out.capture, self._held_capture = self._held_capture, None
+            self._out.capture = self._held_capture
+            self._held_capture = None
 
     @property
     def awaits_machine(self) -> bool:
@@ -801,7 +808,8 @@ class Replica:
                 results = apply(entry)
             except Unfinished:  # the next turn goes on with it
                 self._committed.appendleft(entry)
-                self._unfinished, self._apply_room = True, 0
+                self._unfinished = True
+                self._apply_room = 0
                 break
             self._unfinished = False
             self._committed_bytes -= entry_bytes
@@ -880,7 +888,9 @@ class Replica:
 
     def _take_checkpoint(self, waiter: Waiter, body: bytes) -> None:
         """Queue a request for a checkpoint that covers the index in `body`, or else the applied index."""
-        covering = decode_number(body, "a request for a checkpoint") if body else self.applied.index
+        covering = self.applied.index
+        if body:
+            covering = decode_number(body, "a request for a checkpoint")
         self._check_in_log(covering)
         if not self.checkpoints.ask(waiter, covering):
             raise Busy("too many requests are waiting for a checkpoint")

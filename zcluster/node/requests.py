@@ -44,7 +44,11 @@ _read = msgspec.msgpack.Decoder(tuple[int, int, list[Any]]).decode
 
 
 def decode(decoder: Callable[[bytes], T], body: bytes, what: str) -> T:
-    """Decode a request's body. Raises: InvalidInput, which says that `what` was expected."""
+    """Decode a request's body.
+
+    Raises:
+        InvalidInput: The input is invalid. The message says that `what` was expected.
+    """
     try:
         return decoder(body)
     except wire.DecodeError as error:
@@ -145,7 +149,11 @@ _membership = msgspec.msgpack.Decoder(MembershipRequest).decode
 
 
 def decode_membership(body: bytes) -> MembershipRequest:
-    """Raises: InvalidInput."""
+    """Decode a request to show or change the members.
+
+    Raises:
+        InvalidInput: The request is malformed, or names an unknown change.
+    """
     request = decode(_membership, body, "a membership request")
     if request.action not in (SHOW, ADD_LEARNER, PROMOTE, REMOVE):
         raise InvalidInput(f"unknown membership change {request.action!r}")
@@ -163,7 +171,11 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(body: bytes) -> Configuration:
-    """Raises: wire.DecodeError."""
+    """Decode the members from a node's answer.
+
+    Raises:
+        wire.DecodeError: The answer is malformed.
+    """
     kind = tuple[int, tuple[int, ...], tuple[int, ...], int]
     index, voters, learners, accept_quorum = msgspec.msgpack.decode(body, type=kind)
     return Configuration(voters, learners, index, accept_quorum)
@@ -188,7 +200,12 @@ def propose_change(core: Consensus, request: MembershipRequest, committed: Confi
     """Put the change into the log of a leader; one that is to go hands its leadership over instead, first.
 
     A leader may remove itself (thesis §4.2.2), but then the service stops between the commit of that and the election;
-    a transfer takes a few milliseconds. Raises: NotLeader, Busy, InvalidInput.
+    a transfer takes a few milliseconds.
+
+    Raises:
+        NotLeader: This replica is not the leader.
+        Busy: The request cannot be accepted now; retry later.
+        InvalidInput: The input is invalid.
     """
     if request.at is not None and request.at != committed.index:
         raise Busy(f"the configuration has changed meanwhile, at {committed.index}; retry", code="outdated")

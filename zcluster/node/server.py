@@ -306,23 +306,28 @@ class Server:
 
     def _finish_turn(self, late: Nanoseconds) -> None:
         """Do what no caller waits for. `late` is the time that the turn has taken so far, without its sync."""
-        replica, now = self.replica, monotonic()
+        replica = self.replica
+        now = monotonic()
         self._carry_out(replica.finish_turn(now, _wall_ms()))
         if now >= self._maintain_at or replica.awaits_machine:
             self._maintain()
         ended = monotonic()
-        why = None if self._stopping else replica.strained(self._stuck_since, late + ended - now, ended)
+        why = None
+        if not self._stopping:
+            why = replica.strained(self._stuck_since, late + ended - now, ended)
         if why is not None:
             self._report_handover(*why)
             self._carry_out(replica.turn(ended, _wall_ms()))
         self._recorder.observe(now, self._writer.completed())
 
     def _next_deadline(self) -> Nanoseconds:
-        """Of everything but the replica. The writer's is now if what followed from a write was another one."""
+        """Return the earliest deadline but the replica's. The writer's is now if one write has led to another."""
         due = min(self._writer.next_deadline(), self._snapshots.due, self._senders.next_deadline(), self._files.due)
         if self._maintaining:
             due = min(due, self._maintain_at)
-        return min(due, self._faults.next_deadline()) if self._faults.active else due
+        if self._faults.active:
+            due = min(due, self._faults.next_deadline())
+        return due
 
     def _receive(self, ready: Collection[int]) -> tuple[Any, Any]:
         """Read the messages of peers and the requests of clients from the readable descriptors."""
@@ -349,7 +354,10 @@ class Server:
         began = monotonic()
         self._maintaining = self.replica.applied.machine.maintain()
         ended = monotonic()
-        self._maintain_at = ended + (REST * (ended - began) if self._maintaining else MAINTAIN_EVERY)
+        if self._maintaining:
+            self._maintain_at = ended + REST * (ended - began)
+        else:
+            self._maintain_at = ended + MAINTAIN_EVERY
 
     def _pump_log(self) -> bool:
         """Sync what was submitted, and send what waited for that. Return whether the replica has more to do."""
@@ -358,16 +366,22 @@ class Server:
         self._watchdog.cover(self._writer.pump)
         now = monotonic()
         self._take_completion(now)
-        if acknowledgements := self.replica.take_messages():
+        acknowledgements = self.replica.take_messages()
+        if acknowledgements:
             self.send_messages(acknowledgements)
         if not self.replica.resume_turn(now):
             return False
-        if replies := self.replica.take_replies():
+        replies = self.replica.take_replies()
+        if replies:
             self.send_replies(replies)
         return True
 
     def _take_completion(self, now: Nanoseconds) -> Completion:
-        """Tell the replica what has become durable. Raises: StorageError."""
+        """Tell the replica what has become durable.
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         completion = self._writer.completed()
         if completion.seq != self._persisted_seq:
             self._persisted_seq = completion.seq
@@ -411,7 +425,8 @@ class Server:
             else:
                 replica.client_message(client, kind, request, body, now)
         if self._death_seen:
-            self._death_seen, self._poller.stale = False, True
+            self._death_seen = False
+            self._poller.stale = True
             for lost, incarnation in self._deaths.newly_dead():
                 log(self._node, f"replica {lost} (incarnation {incarnation}) has exited")
                 self._recorder.exited(lost, now)
@@ -437,7 +452,10 @@ class Server:
         """
         clients = self._clients
         for duty in self.replica.duties:
-            if not duty.request_kinds or not (probed := duty.clients_to_probe(kind)):
+            if not duty.request_kinds:
+                continue
+            probed = duty.clients_to_probe(kind)
+            if not probed:
                 continue
             gone: set[bytes] = set()
             for client in probed:
@@ -554,9 +572,11 @@ class Server:
     # -- requests that the replica does not see -----------------------------------------------------------------------
     def _check_files(self, client: bytes, request: int, body: bytes) -> None:
         try:
-            kind, content = wire.RESULT, self._encode(self._files.check(decode_number(body, "a check of files")))
+            content = self._encode(self._files.check(decode_number(body, "a check of files")))
+            kind = wire.RESULT
         except InvalidInput as error:
-            kind, content = wire.FAILED, self._encode([wire.E_BAD_REQUEST, str(error)])
+            content = self._encode([wire.E_BAD_REQUEST, str(error)])
+            kind = wire.FAILED
         self._clients.send(client, wire.pack_head(kind, request), content)
 
     def _order_faults(self, client: bytes, request: int, body: bytes, now: Nanoseconds) -> None:
@@ -576,7 +596,8 @@ class Server:
     # -- checkpoints and digests, in the background -------------------------------------------------------------------
 
     def _begin_checkpoint(self, meta: SnapshotMeta, files: Sequence[OwnedFile]) -> BackgroundCheckpoint:
-        directory, cluster_id = self._store.checkpoints, self._spec.cluster_id
+        directory = self._store.checkpoints
+        cluster_id = self._spec.cluster_id
         return BackgroundCheckpoint(self._disk, directory, meta, cluster_id, self._wakeup.set, files)
 
     def _checkpoint_written(self, meta: SnapshotMeta, error: Exception | None, size_bytes: int) -> None:

@@ -97,7 +97,10 @@ class Outgoing:
 
     def next_piece(self) -> tuple[Piece, bytes] | None:
         """Return the next piece, until `sent` is called; None while the window is full or all is sent.
-        Raises: StorageError."""
+
+        Raises:
+            StorageError: Stored data cannot be read or written.
+        """
         if self._sent >= self._file.size or self._sent - self._answered >= WINDOW * self._chunk_bytes:
             return None
         data = self._file.read_at(self._sent, self._chunk_bytes)

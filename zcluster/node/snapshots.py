@@ -198,7 +198,11 @@ class Digests:
         self.waiters: list[tuple[Waiter, Index]] = []
 
     def marked(self, index: Index, *, free: bool) -> bool:
-        """A mark was applied. `free`: no other capture is under way. Returns: whether the state is to be frozen now."""
+        """A mark was applied. `free`: no other capture is under way.
+
+        Returns:
+            Whether the state is to be frozen now.
+        """
         if free and self.running is None:
             self.running = index
             return True

@@ -113,7 +113,11 @@ def _last_resorts(spec: ClusterSpec) -> str:
 
 
 def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
-    """Refuse to serve from data that could break promises made earlier. Raises: Refused."""
+    """Refuse to serve from data that could break promises made earlier.
+
+    Raises:
+        Refused: The node must not start; the message says why.
+    """
     recovered = store.recovered
     if recovered.wiped:
         raise _data_lost(spec, node, f"its vote and term are lost ({recovered.damage})")
@@ -161,7 +165,8 @@ def hard_state(recovered: RecoveredStore) -> HardState:
 def take_incarnation(writer: PumpedWriter, wait: Callable[[], None], recovered: RecoveredStore) -> int:
     """Make a new incarnation durable before any message uses it. `wait` blocks until the writer has progressed.
 
-    Raises: StorageError.
+    Raises:
+        StorageError: Stored data cannot be read or written.
     """
     incarnation = recovered.incarnation + 1
     writer.submit(WriteBatch(seq=0, incarnation=incarnation, hard_state=hard_state(recovered)))
@@ -189,7 +194,12 @@ def drop_covered(recovered: RecoveredStore, retained_bytes_max: int) -> None:
 
 
 def restore_machine(disk: Disk, machine: Machine, recovered: RecoveredStore) -> Machine:
-    """Restore `machine` from the recovered checkpoint, if there is one. Raises: StorageError, ValueError."""
+    """Restore `machine` from the recovered checkpoint, if there is one.
+
+    Raises:
+        StorageError: The checkpoint cannot be read.
+        ValueError: Its content is malformed.
+    """
     if recovered.checkpoint_path is not None:
         machine.restore(read_checkpoint(disk, recovered.checkpoint_path))
     return machine

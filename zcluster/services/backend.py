@@ -102,7 +102,12 @@ class Blueprint(NamedTuple):
     number: int = 0
 
     def load(self) -> type:
-        """Set this process up, and return the class. Raises: the error of the user's code; Conflict."""
+        """Set this process up, and return the class.
+
+        Raises:
+            Exception: The error of the user's code.
+            Conflict: The request conflicts with the current state.
+        """
         global program, _number
         program = self.program
         _number = self.number
@@ -126,7 +131,8 @@ def replica_number() -> int:
     The replicas of a service have different numbers, from 0 to one less than the most that it may have. A replacement
     gets the number of the replica that it replaces. During a deploy, the old and the new replicas count separately.
 
-    Raises: Conflict, outside a replica.
+    Raises:
+        Conflict: Raised outside a replica.
     """
     if _number is None:
         raise Conflict(
@@ -146,14 +152,22 @@ class ReplicaRef(Protocol):
         """Ask for a reading. The answer waits for the constructor, and is ActorDied if the replica is dead."""
 
     def end(self, cause: str) -> None:
-        """End the replica, and wait for that. Raises: Error."""
+        """End the replica, and wait for that.
+
+        Raises:
+            Error: The system that hosts the replicas has failed or cannot be reached.
+        """
 
 
 class Launcher(Protocol):
     """Starts the replicas of one keeper. They die with its program."""
 
     def launch(self, number: int) -> ReplicaRef:
-        """Start the replica with this number, without waiting for its constructor. Raises: Error."""
+        """Start the replica with this number, without waiting for its constructor.
+
+        Raises:
+            Error: The system that hosts the replicas has failed or cannot be reached.
+        """
 
     def close(self) -> None: ...
 
@@ -178,23 +192,39 @@ class Transport(Protocol):
     def lock(self) -> AbstractContextManager[Any]: ...
 
     def new_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> RoutedCall:
-        """Return a call with a copy of the arguments. Raises: Unpicklable."""
+        """Return a call with a copy of the arguments.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
 
     def open_gauge(self, address: str) -> Gauge:
-        """Raises: OSError, if the replica is gone."""
+        """Return the gauge that shows the load of the replica at this address.
+
+        Raises:
+            OSError: The replica is gone.
+        """
 
 
 class ServiceBackend(Protocol):
     """A system with services. It is hashable and picklable, and depends on no open client."""
 
     def open_store(self) -> KV:
-        """Connect to the store that has the records. Raises: Error."""
+        """Connect to the store that has the records.
+
+        Raises:
+            Error: The store cannot be reached.
+        """
 
     def is_deployed(self, name: str) -> bool:
         """Return whether a service that has no record at present may get one without a further deploy."""
 
     def transport(self) -> Transport:
-        """Return a transport for this process. Raises: Error."""
+        """Return a transport for this process.
+
+        Raises:
+            Error: The system that hosts the replicas has failed or cannot be reached.
+        """
 
     def launcher(self, cls: type, blueprint: Blueprint, host: Host) -> Launcher:
         """Return a launcher. This starts nothing."""

@@ -65,7 +65,10 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
     Args:
         size: the most calls in a batch.
         wait: the longest time for which a call waits for others, in seconds.
-    Raises: InvalidInput, WrongType.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
     """
     batching = Batching(checked_integer("size", size, 1), checked_duration("wait", wait) / SECOND)
 
@@ -84,7 +87,9 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
         setattr(checked, BATCHED, batching)
         return cast(F, checked)
 
-    return decorate if method is None else decorate(method)
+    if method is None:
+        return decorate
+    return decorate(method)
 
 
 def _refusing_text(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -105,7 +110,9 @@ def _refusing_text(method: Callable[..., Any]) -> Callable[..., Any]:
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         return await call(*args, **kwargs)
 
-    return wraps(method)(call_async if inspect.iscoroutinefunction(method) else call)
+    if inspect.iscoroutinefunction(method):
+        return wraps(method)(call_async)
+    return wraps(method)(call)
 
 
 def batching_of(method: object) -> Batching | None:
@@ -128,7 +135,11 @@ class BatchedMethod:
         self._has_warned = False
 
     def item(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Item:
-        """Match the arguments of one call to the parameters. Raises: TypeError."""
+        """Match the arguments of one call to the parameters.
+
+        Raises:
+            TypeError: They do not fit the signature of the method.
+        """
         if len(args) == self._positional and not kwargs and not self._keywords:
             return tuple(args)
         try:
@@ -139,7 +150,11 @@ class BatchedMethod:
         return tuple(bound.arguments.values())
 
     def run(self, batch: Batch) -> None:
-        """Answer each item of a batch. Raises: Interrupted."""
+        """Answer each item of a batch.
+
+        Raises:
+            Interrupted: The replica is being ended.
+        """
         attempts = self._attempts(batch)
         items = next(attempts)
         while items:
@@ -235,11 +250,12 @@ class BatchedMethod:
 def batched_methods(instance: object, names: Iterable[str]) -> dict[str, BatchedMethod]:
     """Return the batched ones among the methods of an instance."""
     cls = type(instance)
-    return {
-        name: BatchedMethod(getattr(instance, name), f"{cls.__name__}.{name}", batching)
-        for name in names
-        if (batching := batching_of(getattr(cls, name, None))) is not None
-    }
+    methods = {}
+    for name in names:
+        batching = batching_of(getattr(cls, name, None))
+        if batching is not None:
+            methods[name] = BatchedMethod(getattr(instance, name), f"{cls.__name__}.{name}", batching)
+    return methods
 
 
 def _is_cancelling() -> bool:

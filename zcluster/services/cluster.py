@@ -83,7 +83,11 @@ class ReplicaGauge(GaugeFile):
 
 
 class ClusterTransport:
-    """A `Transport` on the actors' links of this process. Raises: NotRunning, if there is no such cluster."""
+    """A `Transport` on the actors' links of this process.
+
+    Raises:
+        NotRunning: If there is no such cluster.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory

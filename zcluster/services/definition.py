@@ -95,7 +95,10 @@ def service(
         idle: in a range, how long a replica stays after the load has last needed it.
         timeout: a replica in which a call has run this long is replaced.
         start_timeout: a constructor that takes this long counts as failed.
-    Raises: InvalidInput, WrongType.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
     """
 
     def decorate(cls: C) -> C:
@@ -132,7 +135,11 @@ def service(
 
 
 def service_of(cls: object) -> Service:
-    """Return the declaration of a class. Raises: WrongType."""
+    """Return the declaration of a class.
+
+    Raises:
+        WrongType: A value has the wrong type.
+    """
     declaration = declaration_of(cls)
     if not isinstance(declaration, Service):
         raise WrongType(f"{cls!r:.100} is not a service; give a service's name, or a class with @zcluster.service")

@@ -43,7 +43,11 @@ def mark_of(pid: int, number: int) -> int:
 
 
 class GaugeFile:
-    """The mapping of a gauge. `words` has its numbers. Raises: OSError."""
+    """The mapping of a gauge. `words` has its numbers.
+
+    Raises:
+        OSError: A system call failed.
+    """
 
     def __init__(self, path: str, *, create: bool = False) -> None:
         with open(path, "w+b" if create else "rb") as file:

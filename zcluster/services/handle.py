@@ -109,7 +109,12 @@ class ServiceHandle(Generic[T_co]):
 def open_handle(
     backend: ServiceBackend, service: str | type, timeout: Duration | None, options: Options
 ) -> ServiceHandle[Any]:
-    """Do `Client.service`. `options` are the client's. Raises: InvalidInput, WrongType."""
+    """Do `Client.service`. `options` are the client's.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+    """
     name = checked_name("the name of a service", service) if isinstance(service, str) else service_of(service).name
     timeout_ns = options.timeout_ns or TIMEOUT_S * SECOND if timeout is None else checked_duration("timeout", timeout)
     return ServiceHandle(ServiceRef(backend, name, timeout_ns / SECOND, options.retries or None))

@@ -83,7 +83,11 @@ class _Replica:
 
 
 class Keeper(Part):
-    """Runs one service. Raises: NotSupported."""
+    """Runs one service.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
 
     def __init__(self, cls: type, service: Service, host: Host) -> None:
         super().__init__()
@@ -118,7 +122,9 @@ class Keeper(Part):
     def prepare(self) -> None:
         name = self._service.name
         previous = records.current(self._publisher.read_records(), name)
-        count = max(1, 0 if previous is None else len(previous.replicas))  # the new code gets the present load
+        count = 1
+        if previous is not None:  # the new code gets the present load
+            count = max(1, len(previous.replicas))
         self._scaler = Scaler(self._service.scaling, count, time.monotonic())
         began = noted_at = time.monotonic()
         while not self._is_stopped:
@@ -177,7 +183,10 @@ class Keeper(Part):
             if self._in_state("launched"):
                 self._scaler.restart_idle_time(now)
             self._scaler.observe(self._waiting + sum(replica.mean_load for replica in self._in_state("ready")), now)
-        self._resize(self._count_while_retired(now) if self._is_draining else self._scaler.count, now)
+        if self._is_draining:
+            self._resize(self._count_while_retired(now), now)
+        else:
+            self._resize(self._scaler.count, now)
         self._send_probes(now)
         self._publish(now)
 
@@ -219,9 +228,11 @@ class Keeper(Part):
         asked = []
         for replica in self._replicas:
             if replica.state == "draining" and replica.question != "drain":
-                replica.probe, replica.question = None, "drain"
+                replica.probe = None
+                replica.question = "drain"
             elif replica.state == "ready" and self._is_draining and replica.question != "retire":
-                replica.probe, replica.question = None, "retire"
+                replica.probe = None
+                replica.question = "retire"
             elif replica.probe is not None and replica.question == "when called":
                 if now < replica.asked_at + IDLE_STEP_S:
                     continue
@@ -230,19 +241,22 @@ class Keeper(Part):
                 continue
             elif replica.state == "ready" and not self._is_draining:
                 replica.question = "now" if replica.mean_load or self._failures else "when called"
-            replica.asked_at, replica.probe = now, replica.reference.probe(replica.question)
+            replica.probe = replica.reference.probe(replica.question)
+            replica.asked_at = now
             replica.probe.add_done_callback(lambda _: self._wake.set())
             if replica.state != "launched" and replica.question != "when called":
                 asked.append(replica.probe)
         wait(asked, ANSWER_S)  # so that one step reads all their answers
 
     def _read_probes(self) -> None:
-        now, limit_s = time.monotonic(), self._service.start_timeout_s
+        now = time.monotonic()
+        limit_s = self._service.start_timeout_s
         for replica in list(self._replicas):
             probe = replica.probe
             if probe is not None and probe.done():
                 replica.probe = None
-                if (error := probe.exception()) is None:
+                error = probe.exception()
+                if error is None:
                     self._take_reading(replica, probe.result(), now)
                 elif replica.reading is not None and replica.reading.is_leaving:
                     self._end(replica, "its worker was stopped")
@@ -255,15 +269,19 @@ class Keeper(Part):
 
     def _silence_s(self, replica: _Replica, now: float) -> float:
         """Return for how long a probe is overdue. Compiled code that holds the interpreter's lock delays it."""
-        is_due = replica.probe is not None and replica.question != "when called"
-        return now - replica.asked_at if is_due else 0.0
+        if replica.probe is None or replica.question == "when called":
+            return 0.0
+        return now - replica.asked_at
 
     def _take_reading(self, replica: _Replica, reading: Reading, now: float) -> None:
-        previous, replica.reading = replica.reading, reading
+        previous = replica.reading
+        replica.reading = reading
         if previous is None:
-            replica.state, replica.since = "ready", now
+            replica.state = "ready"
+            replica.since = now
             if not self._has_started and not self._in_state("launched"):
-                self._failures, self._launch_at = 0, 0.0
+                self._failures = 0
+                self._launch_at = 0.0
         elif replica.question == "when called":
             replica.mean_load = reading.load
         else:
@@ -291,7 +309,9 @@ class Keeper(Part):
         self._failures += 1
         self._failure = NotReady(reason, traceback)
         self._has_started = replica is not None and replica.reading is not None
-        pause_s = backoff(PAUSE_S, self._failures - 2, PAUSE_S_MAX) if self._failures > 1 else 0.0
+        pause_s = 0.0
+        if self._failures > 1:
+            pause_s = backoff(PAUSE_S, self._failures - 2, PAUSE_S_MAX)
         self._launch_at = time.monotonic() + pause_s
         if not self._is_trial:
             text = f"{replica_label(self._service.name)} has failed: {reason}\n{self._failure.traceback}"
@@ -305,7 +325,9 @@ class Keeper(Part):
                 self._end(replica, "it was no longer needed")
             else:
                 replica.state = "draining"
-        for _ in range(count - len(serving) if now >= self._launch_at else 0):
+        if now < self._launch_at:
+            return
+        for _ in range(count - len(serving)):
             number = self._free_number()
             try:
                 self._replicas.append(_Replica(self._launcher.launch(number), number, now))
@@ -336,7 +358,8 @@ class Keeper(Part):
 
     # -- the store ----------------------------------------------------------------------------------------------------
     def _publish(self, now: float) -> None:
-        service, ready = self._service, self._in_state("ready")
+        service = self._service
+        ready = self._in_state("ready")
         readings = [replica.reading for replica in self._replicas if replica.reading is not None]
         problem = self._problem(now)
         record = ServiceRecord(

@@ -48,7 +48,11 @@ class ServiceInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def describe_services(kv: KV, timeout: float = 10) -> list[ServiceInfo]:
-    """Describe the services that have a living program, in the order of their names. Raises: the store's errors."""
+    """Describe the services that have a living program, in the order of their names.
+
+    Raises:
+        Error: The store has failed or has not answered.
+    """
     stored = kv.list(records.ROOT, timeout=timeout)
 
     def under(prefix: str) -> list[bytes]:

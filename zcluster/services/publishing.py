@@ -42,11 +42,19 @@ class Publisher:
         self._error: Error | None = None
 
     def read_records(self, timeout_s: float = 10) -> list[ServiceRecord]:
-        """Return the records of all keepers. Raises: the store's errors."""
+        """Return the records of all keepers.
+
+        Raises:
+            Error: The store has failed or has not answered.
+        """
         return list(records.decode_all(self._kv.list(records.REPLICAS, timeout=timeout_s).values(), ServiceRecord))
 
     def publish(self, record: ServiceRecord, figures: ServiceFigures, now: float) -> None:
-        """Try to store both, with a rank for the record. Call it again until `is_current`. Raises: Closed."""
+        """Try to store both, with a rank for the record. Call it again until `is_current`.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         if self._lease is not None and not self._lease.alive:
             self._lease = self._record = self._figures = None
         if record != self._record or (figures != self._figures and now >= self._written_at + FIGURES_S):
@@ -66,7 +74,7 @@ class Publisher:
         return self._record is not None
 
     def check(self) -> None:
-        """Raises: the error of the latest write, if it has failed."""
+        """Raise the error of the latest write, if it has failed."""
         if self._error is not None:
             raise self._error
 

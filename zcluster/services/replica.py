@@ -58,7 +58,11 @@ _HANDED_BACK: Final = Outcome(HANDED_BACK, b"", None)
 
 
 class ReplicaServer(Server):
-    """Serves one instance of a service. Raises: OSError."""
+    """Serves one instance of a service.
+
+    Raises:
+        OSError: A system call failed.
+    """
 
     def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, blueprint: Blueprint) -> None:
         self._methods = frozenset(public_methods(cls))
@@ -456,7 +460,11 @@ class ReplicaServer(Server):
 
 
 def run_replica(actor_id: str, blueprint: Blueprint) -> None:
-    """The task of a replica's process. Raises: the exception of the set-up or the constructor; Interrupted."""
+    """The task of a replica's process.
+
+    Raises:
+        Exception: The exception of the set-up or the constructor; Interrupted.
+    """
     with become_actor(actor_id) as listeners:
         cls = blueprint.load()
         server.serve(ReplicaServer(cls, listeners, actor_id, blueprint), cls, cls)

@@ -99,7 +99,8 @@ class RoutedCall(ABC):
     def recall(self) -> bool:
         """Ask the replica to hand back a call that `is_queued`, and later report that with `route.take_back`.
 
-        Returns: whether the replica was asked.
+        Returns:
+            Whether the replica was asked.
         """
         return False
 
@@ -195,7 +196,10 @@ class Route:
         self._avoid(call.target, error)
         self._detach(call)
         self.routes.watch_waiting()
-        if has_begun and call.retried >= (self.interface.retries if call.retries_max is None else call.retries_max):
+        retries_max = call.retries_max
+        if retries_max is None:
+            retries_max = self.interface.retries
+        if has_begun and call.retried >= retries_max:
             return False
         call.retried += has_begun
         return True
@@ -209,14 +213,17 @@ class Route:
 
     def death(self, call: RoutedCall, cause: object) -> ActorDied:
         """Return the error for a call that was running in a replica that died."""
-        advice = f"It was sent {call.retried + 1} times" if call.retried else "To have such calls repeated, set retries"
+        advice = "To have such calls repeated, set retries"
+        if call.retried:
+            advice = f"It was sent {call.retried + 1} times"
         return ActorDied(
             f"this call of {self.name}.{call.method}() was cut off, and may have had an effect: {cause}. {advice}"
         )
 
     def _hold(self, call: RoutedCall, is_first: bool) -> None:
         waiting = self._waiting[call.method]
-        waiting[call], call.waiting_since = None, time.monotonic()
+        waiting[call] = None
+        call.waiting_since = time.monotonic()
         if is_first:
             waiting.move_to_end(call, last=False)
         self.waiting_count += 1
@@ -307,7 +314,8 @@ class Route:
         return targets[number]
 
     def _avoid(self, target: Target, error: BaseException | None) -> None:
-        target.gauge, target.avoided_until = None, time.monotonic() + AVOID_S
+        target.gauge = None
+        target.avoided_until = time.monotonic() + AVOID_S
         self._last_error = error
 
     def _open(self, target: Target) -> None:
@@ -318,18 +326,21 @@ class Route:
 
     def update(self, record: ServiceRecord | None) -> None:
         """Follow another record. Without one, the keeper may only have lost its lease, so the replicas are kept."""
-        previous, self.record = self.record, record
+        previous = self.record
+        self.record = record
         if record is None or record == previous:
             return
         self.interface = record.interface
-        known, generator = {target.address: target for target in self._targets}, random.Random()
+        known = {target.address: target for target in self._targets}
+        generator = random.Random()
         self._is_internal = record.is_own(backends.program)
         addresses = record.replicas if record.state == "serving" or self._is_internal else ()
         self._policy = POLICIES.get(record.interface.balance, LeastLoaded)(generator)
         self._targets = []
         for number, address in enumerate(generator.sample(addresses, len(addresses))):  # processes begin at random
             target = known.get(address) or Target(number, address)
-            target.number, target.is_offered = number, False
+            target.number = number
+            target.is_offered = False
             self._targets.append(target)
             if address not in known:
                 self._open(target)
@@ -369,14 +380,18 @@ class Route:
         is_unknown = self.record is None and routes.is_current and not routes.backend.is_deployed(self.name)
         for call in [call for waiting in self._waiting.values() for call in waiting]:
             waited_s = now - max(call.waiting_since, unserved_since) + CHECK_S
-            if waited_s >= (min(UNKNOWN_S, call.timeout_s) if is_unknown else call.timeout_s):
-                call.refuse(self._unknown() if is_unknown else self._timeout(call))
+            if is_unknown and waited_s >= min(UNKNOWN_S, call.timeout_s):
+                call.refuse(self._unknown())
+            elif waited_s >= call.timeout_s:
+                call.refuse(self._timeout(call))
 
     def _unknown(self) -> UnknownService:
         names = ", ".join(sorted({record.name for record in self.routes.records}))
+        others = ""
+        if names:
+            others = f" (there are: {names:.500})"
         return UnknownService(
-            f"no service is named {self.name!r}{f' (there are: {names:.500})' if names else ''}; "
-            "deploy the module that has it: zcluster deploy MODULE"
+            f"no service is named {self.name!r}{others}; deploy the module that has it: zcluster deploy MODULE"
         )
 
     def _timeout(self, call: RoutedCall) -> Timeout:
@@ -439,7 +454,8 @@ class Routes:
             except Closed:  # the program is exiting
                 return
             except Error as error:
-                self.is_current, self.store_error = False, error
+                self.is_current = False
+                self.store_error = error
                 time.sleep(steps.POLL_S)
             with self.lock:
                 self._kv = None
@@ -453,7 +469,8 @@ class Routes:
             stored = yield lambda kv, _: kv.list(records.REPLICAS, timeout=STORE_S)
             with self.lock:
                 self.records = list(records.decode_all(stored.values(), ServiceRecord))
-                self.is_current, self.store_error = True, None
+                self.is_current = True
+                self.store_error = None
                 for name, route in self._routes.items():
                     route.update(records.current(self.records, name, backends.program))
             self._check_now.set()
@@ -472,7 +489,8 @@ class Routes:
 
     def _is_unused(self) -> bool:
         if self.is_used or self._is_watching:
-            self.is_used, self._used_at = False, time.monotonic()
+            self.is_used = False
+            self._used_at = time.monotonic()
         return time.monotonic() - self._used_at > FOLLOW_S
 
     # -- the calls that wait ------------------------------------------------------------------------------------------
@@ -512,7 +530,8 @@ class Routes:
 
     def _report(self, key: str, count: int) -> bool:
         with suppress(Error):  # the next check tries again
-            if (kv := self._kv) is not None:
+            kv = self._kv
+            if kv is not None:
                 kv.put(key, b"%d" % count, ttl=REPORT_TTL_S, timeout=REPORT_S)
                 return True
         return False

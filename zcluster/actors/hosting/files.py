@@ -49,14 +49,22 @@ def remove_sockets(socket_directory: str, actor_id: str) -> None:
 
 
 def make_directory(path: Path) -> None:
-    """Create a directory for the cluster's users alone, unless it exists. Raises: OSError."""
+    """Create a directory for the cluster's users alone, unless it exists.
+
+    Raises:
+        OSError: A system call failed.
+    """
     with suppress(FileExistsError):
         path.mkdir(mode=0o700)
         share(path)
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Give a file that never changes a second name, unless it has that one. Raises: OSError."""
+    """Give a file that never changes a second name, unless it has that one.
+
+    Raises:
+        OSError: A system call failed.
+    """
     from zcluster.system.run_files import write_file
 
     if not target.exists():
@@ -74,19 +82,31 @@ class ActorFiles:
 
     # -- records ------------------------------------------------------------------------------------------------------
     def read(self, actor_id: str) -> ActorRecord | None:
-        """Return an actor's record, or None if there is none. Raises: OSError."""
+        """Return an actor's record, or None if there is none.
+
+        Raises:
+            OSError: A system call failed.
+        """
         try:
             return _decode_record((self.directory / f"{actor_id}.json").read_bytes())
         except (FileNotFoundError, msgspec.DecodeError):  # a loss of power may leave an empty file
             return None
 
     def read_all(self) -> list[ActorRecord]:
-        """Return all records, the oldest actor's first. Raises: OSError."""
+        """Return all records, the oldest actor's first.
+
+        Raises:
+            OSError: A system call failed.
+        """
         records = (self.read(actor_id) for actor_id in self._ids(".json"))
         return sorted((record for record in records if record is not None), key=lambda record: record.created_at)
 
     def write(self, record: ActorRecord) -> None:
-        """Raises: OSError."""
+        """Replace an actor's record atomically.
+
+        Raises:
+            OSError: The file cannot be written.
+        """
         from zcluster.system.run_files import write_file  # routers and workers start faster without it
 
         write_file(self.directory / f"{record.id}.json", msgspec.json.encode(record))
@@ -106,14 +126,23 @@ class ActorFiles:
 
     # -- recipes ------------------------------------------------------------------------------------------------------
     def read_recipe(self, actor_id: str) -> Recipe:
-        """Raises: OSError, ValueError."""
+        """Return the class and arguments from which an actor is constructed.
+
+        Raises:
+            OSError: The file cannot be read.
+            ValueError: The file is damaged.
+        """
         try:
             return _decode_recipe(self.recipe_path(actor_id).read_bytes())
         except msgspec.DecodeError as error:
             raise ValueError(f"{self.recipe_path(actor_id)} is damaged: {error}") from None
 
     def write_recipe(self, actor_id: str, recipe: Recipe) -> None:
-        """Write the recipe of an actor that the router does not know yet. Raises: OSError."""
+        """Write the recipe of an actor that the router does not know yet.
+
+        Raises:
+            OSError: A system call failed.
+        """
         make_directory(self.directory)
         try:
             self.recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))

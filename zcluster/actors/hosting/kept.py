@@ -50,7 +50,11 @@ class KeptActors:
             return None
 
     def update(self, record: ActorRecord) -> None:
-        """Store a record if its actor is to be kept, and remove one that has ended. Raises: OSError."""
+        """Store a record if its actor is to be kept, and remove one that has ended.
+
+        Raises:
+            OSError: A system call failed.
+        """
         from zcluster.system.run_files import write_file  # routers start faster without it
 
         if not (record.name and record.restarts):

@@ -60,7 +60,11 @@ class Actors:
 
     # -- events -------------------------------------------------------------------------------------------------------
     def create(self, fields: object) -> str:
-        """Register an actor. Return its id, or that of the actor that has its name. Raises: ValueError."""
+        """Register an actor. Return its id, or that of the actor that has its name.
+
+        Raises:
+            ValueError: `fields` does not describe an actor.
+        """
         try:
             record = msgspec.convert(fields, ActorRecord)
         except msgspec.ValidationError as error:

@@ -64,7 +64,12 @@ class BaseBackend(ABC):
         """Return the source of changes for one new watch."""
 
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        """Call `action` with the session and the time, to start a standing request. Raises: Closed, NotSupported."""
+        """Call `action` with the session and the time, to start a standing request.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            NotSupported: The request is not supported here.
+        """
         raise NotSupported(_NO_LEADER)
 
     @abstractmethod
@@ -93,7 +98,9 @@ class Backend(BaseBackend):
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         """Send a request to a duty of the leader, which may hold it for `wait` seconds, and return the answer.
 
-        Raises: Timeout, after `wait` and `timeout` together; NotSupported, if the request is not known.
+        Raises:
+            Timeout: Raised after `wait` and `timeout` together.
+            NotSupported: If the request is not known.
         """
         raise NotSupported(_NO_LEADER)
 

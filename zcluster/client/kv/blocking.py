@@ -228,11 +228,18 @@ class KV(metaclass=HidesInternals):
             since: Start after this revision of the store. By default, start with the changes after this call.
             previous: Include the value before each change, as `change.previous`.
             timeout: Covers this call only. Iteration waits without a limit; `watch.next(timeout)` has one.
-        Raises: Timeout. The iteration raises Compacted if the requested changes have left the cluster's history,
-            LimitReached if the cluster already has `watchers_max` watches, NotSupported, or Closed.
+
+        Raises:
+            Timeout: The cluster has not answered this call in time.
+            Compacted: During the iteration: the requested changes have left the cluster's history.
+            LimitReached: During the iteration: the cluster already has `watchers_max` watches.
+            NotSupported: During the iteration: the cluster runs a release without such watches.
+            Closed: The client has been closed.
         """
         prefix, since, previous = checked_watch(prefix, since, previous)
-        return self.backend.watch(prefix, self.revision(timeout=timeout) if since is None else since, previous)
+        if since is None:
+            since = self.revision(timeout=timeout)
+        return self.backend.watch(prefix, since, previous)
 
     def call(
         self, operation: Operation, *arguments: object, consistency: Consistency = "linearizable", timeout: float = 10

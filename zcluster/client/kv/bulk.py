@@ -20,7 +20,7 @@ def count_keys(kv: KV, prefix: str, *, timeout: float = 10) -> int:
 
 
 def delete_all(kv: KV, prefix: str, *, timeout: float = 10) -> int:
-    """Returns: how many keys were deleted."""
+    """Delete the keys with a prefix, also on a cluster that is too old for `delete_prefix`. Return their number."""
     with suppress(NotSupported):
         return kv.delete_prefix(prefix, timeout=timeout)
     keys = list(kv.list(prefix, timeout=timeout))

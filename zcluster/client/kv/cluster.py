@@ -167,7 +167,11 @@ class ClusterBackend(BaseClusterBackend, Backend):
                     raise
 
     def _retry_unknown(self, op: Op, error: NotSupported, send: Callable[[], Any], timeout: float) -> Any:
-        """Repeat `send` while a new cluster may still be raising its version. Raises: NotSupported."""
+        """Repeat `send` while a new cluster may still be raising its version.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
         deadline = version_deadline(op, timeout)
         if not deadline:
             raise error

@@ -37,7 +37,12 @@ class Listing:
         *,
         with_values: bool = True,
     ) -> None:
-        """Raises: WrongType, InvalidInput."""
+        """Check the arguments of a listing, and prepare its first page.
+
+        Raises:
+            WrongType: An argument has the wrong type.
+            InvalidInput: The limit or the consistency is invalid.
+        """
         self._prefix, self._after, self._limit = checked_range(prefix, after, limit)
         consistency_code(consistency)
         self._asked_consistency = consistency
@@ -81,7 +86,11 @@ class Listing:
             self._start(scan=True)
 
     def failed(self, error: ScanLost | NotSupported) -> None:
-        """Start again, with plain pages if the cluster cannot scan. Raises: NotSupported, if they cannot help."""
+        """Start again, with plain pages if the cluster cannot scan.
+
+        Raises:
+            NotSupported: If they cannot help.
+        """
         if isinstance(error, NotSupported):
             if not self._scans:  # every cluster knows plain pages, so this error has another cause
                 raise error

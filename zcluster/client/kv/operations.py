@@ -106,9 +106,12 @@ class OperationBuilder:
         lease: HeldLease | None,
         being_granted: Collection[HeldLease] = (),
     ) -> tuple[Op, int]:
-        """Build a `put` whose key expires after `ttl` seconds, or with the lease. Raises also: LeaseExpired.
+        """Build a `put` whose key expires after `ttl` seconds, or with the lease.
 
         `being_granted` has the leases that earlier operations of the same pipeline grant.
+
+        Raises:
+            LeaseExpired: The lease has ended.
         """
         key, value = self.key(key), self.value(value)
         size_bytes = len(key) + len(value) + 2 * OP_BYTES
@@ -117,7 +120,9 @@ class OperationBuilder:
             return (wire.OP_PUT_TTL, key, value, ttl_ms(ttl)), size_bytes
         if ttl is not None:
             raise InvalidInput("put: a ttl or a lease, not both: a lease has a ttl of its own")
-        return (wire.OP_PUT_LEASE, key, value, lease.id if lease in being_granted else live_lease_id(lease)), size_bytes
+        if lease in being_granted:
+            return (wire.OP_PUT_LEASE, key, value, lease.id), size_bytes
+        return (wire.OP_PUT_LEASE, key, value, live_lease_id(lease)), size_bytes
 
     def get(self, key: str) -> tuple[Op, int]:
         if type(key) is not str or len(key) > self._short_key or not key.isascii():
@@ -134,12 +139,15 @@ class OperationBuilder:
 
     def cas(self, key: str, expected: bytes | None, new: bytes | None) -> tuple[Op, int]:
         key = self.key(key)
-        expected = None if expected is None else self.value(expected, "the expected value")
-        new = None if new is None else self.value(new, "the new value")
+        if expected is not None:
+            expected = self.value(expected, "the expected value")
+        if new is not None:
+            new = self.value(new, "the new value")
         return (wire.OP_CAS, key, expected, new), len(key) + len(expected or b"") + len(new or b"") + OP_BYTES
 
     def append(self, key: str, data: bytes) -> tuple[Op, int]:
-        key, data = self.key(key), self.value(data, "the appended data")
+        key = self.key(key)
+        data = self.value(data, "the appended data")
         return (wire.OP_APPEND, key, data), len(key) + len(data) + OP_BYTES
 
     def increment(self, key: str, by: int, ttl: float | None = None) -> tuple[Op, int]:
@@ -194,7 +202,9 @@ def build_call(operation: Operation, arguments: tuple[object, ...]) -> tuple[Op,
 def decode(op: Op, result: Any) -> Any:
     """Convert an operation's successful result into the value that its caller gets."""
     decoder = TABLE[op[0]].decode
-    return result if decoder is None else decoder(result)
+    if decoder is None:
+        return result
+    return decoder(result)
 
 
 def checked_revision(revision: Any) -> int:
@@ -208,7 +218,10 @@ def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | No
     """Check the arguments of a watch. Raises: WrongType, InvalidInput."""
     if type(previous) is not bool:
         raise WrongType(f"previous must be True or False, not {previous!r}")
-    return text(prefix, "a prefix"), None if since is None else checked_revision(since), previous
+    prefix = text(prefix, "a prefix")
+    if since is not None:
+        since = checked_revision(since)
+    return prefix, since, previous
 
 
 def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
@@ -219,16 +232,25 @@ def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None,
         if limit < 0:
             raise InvalidInput(f"limit: 0 or more keys, or None for all, not {limit}")
         limit = min(int(limit), COUNTER_MAX)
-    return text(prefix, "a prefix"), None if after is None else text(after, "after"), limit
+    prefix = text(prefix, "a prefix")
+    if after is not None:
+        after = text(after, "after")
+    return prefix, after, limit
 
 
 def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
     """Build the request for one page of a listing. The cluster cuts a page at about 1 MiB."""
-    return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX if limit is None else max(1, min(limit, LIST_COUNT_MAX)))
+    count = LIST_COUNT_MAX
+    if limit is not None:
+        count = max(1, min(limit, LIST_COUNT_MAX))
+    return (wire.OP_LIST, prefix, after, count)
 
 
 def take_page(listed: dict[str, bytes], page: list[Any]) -> str | None:
     """Add a page, [[key, value, ...], more], to `listed`. Return the key to continue after, or None at the end."""
     pairs, more = page
     listed.update(zip(pairs[::2], pairs[1::2], strict=True))
-    return pairs[-2] if more and pairs else None
+    if not more or not pairs:
+        return None
+    last_key: str = pairs[-2]
+    return last_key

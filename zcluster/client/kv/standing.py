@@ -34,7 +34,11 @@ PREVIOUS_VERSION: Final = 4
 
 # -- leases -----------------------------------------------------------------------------------------------------------
 def keep_alive(session: ClientSession, lease: HeldLease) -> None:
-    """Renew a lease until it is revoked, dropped or lost. Raises: Closed."""
+    """Renew a lease until it is revoked, dropped or lost.
+
+    Raises:
+        Closed: The object, or its client, has been closed.
+    """
     session.check_open()
     session.standing.source(LeaseKeeper).keep(lease)
 
@@ -106,11 +110,14 @@ class LeaseKeeper(StandingSource):
 
     def next_deadline(self, now: Nanoseconds) -> Nanoseconds:
         leases = self.live_leases(now)
-        return min((lease.renew_at if self.request is None else lease.valid_until for lease in leases), default=NEVER)
+        if self.request is None:
+            return min((lease.renew_at for lease in leases), default=NEVER)
+        return min((lease.valid_until for lease in leases), default=NEVER)  # a renewal is on its way
 
     def handle_cluster_replaced(self) -> None:
         for reference in tuple(self._leases.values()):
-            if (lease := reference()) is not None and not lease.ended:
+            lease = reference()
+            if lease is not None and not lease.ended:
                 self.lose(lease)
 
     def handle_close(self) -> None:
@@ -156,17 +163,27 @@ class SessionFeed:
         self._advise = advise
 
     def request(self, reader: Reader) -> None:
-        self._with_session(lambda session, now: None if reader.closed else poll_changes(session, reader, now))
+        def poll_unless_closed(session: ClientSession, now: Nanoseconds) -> None:
+            if not reader.closed:
+                poll_changes(session, reader, now)
+
+        self._with_session(poll_unless_closed)
 
     def end(self, reader: Reader) -> None:
         self._with_session(lambda session, _: end_watch(session, reader))
 
     def explain(self, reader: Reader, error: NotSupported) -> NotSupported:
-        return self._advise(error, PREVIOUS_VERSION if reader.previous else WATCH_VERSION)
+        if reader.previous:
+            return self._advise(error, PREVIOUS_VERSION)
+        return self._advise(error, WATCH_VERSION)
 
 
 def poll_changes(session: ClientSession, reader: Reader, now: Nanoseconds) -> None:
-    """Ask for the changes after the reader's revision. The reader gets one notice, however late. Raises: Closed."""
+    """Ask for the changes after the reader's revision. The reader gets one notice, however late.
+
+    Raises:
+        Closed: The object, or its client, has been closed.
+    """
     session.check_open()
     session.clean_up_standing()  # frees the numbers of closed watches
     session.start(session.standing.source(OpenWatches).new_poll(reader, now), now)
@@ -213,12 +230,15 @@ class LongPoll(StandingRequest):
     def reader(self) -> Reader | None:
         """The reader, or None if it was closed or dropped."""
         reader = self._watch.reader()
-        return None if reader is None or reader.closed else reader
+        if reader is None or reader.closed:
+            return None
+        return reader
 
     def sent(self, now: Nanoseconds) -> None:
         super().sent(now)
         self._watch.last_request = next(reversed(self.attempts))
-        if (reader := self._watch.reader()) is not None:
+        reader = self._watch.reader()
+        if reader is not None:
             self.body = wire.encode((self._watch.number, reader.prefix, reader.revision, True))
 
     def is_valid_answer(self, answer: Any) -> bool:
@@ -233,7 +253,8 @@ class LongPoll(StandingRequest):
             self.handle_error(Compacted(revision))
             return None
         self._watch.poll = None
-        if (reader := self.reader) is None:
+        reader = self.reader
+        if reader is None:
             return None
         reader.revision = max(reader.revision, revision)
         if not changes:
@@ -253,14 +274,16 @@ class LongPoll(StandingRequest):
 
     def handle_error(self, error: Error) -> None:
         self._watch.poll = None
-        if (reader := self.reader) is not None:
+        reader = self.reader
+        if reader is not None:
             self._standing.notify(reader, error)
 
     def handle_cluster_replaced(self) -> None:
         self.handle_error(Compacted(0))  # the new cluster counts its own revisions
 
     def handle_progress(self, position: int) -> None:
-        if (reader := self.reader) is not None and reader.revision < position:
+        reader = self.reader
+        if reader is not None and reader.revision < position:
             reader.revision = position
 
 
@@ -276,7 +299,9 @@ class OpenWatches(StandingSource):
     def new_poll(self, reader: Reader, now: Nanoseconds) -> LongPoll:
         watch = self._watches.get(ref(reader))
         if watch is None:
-            number = self._free_numbers.pop() if self._free_numbers else len(self._watches) + 1
+            number = len(self._watches) + 1
+            if self._free_numbers:
+                number = self._free_numbers.pop()
             watch = OpenWatch(number, ref(reader, self._mark_ended))
             self._watches[watch.reader] = watch
         watch.poll = LongPoll(self.standing, watch, reader.previous, now)
@@ -287,7 +312,8 @@ class OpenWatches(StandingSource):
         return [reader for reader in readers if reader is not None]
 
     def end(self, reader: Reader) -> None:
-        if (watch := self._watches.get(ref(reader))) is not None:
+        watch = self._watches.get(ref(reader))
+        if watch is not None:
             self._mark_ended(watch.reader)
 
     def _mark_ended(self, reader: ref[Reader]) -> None:
@@ -298,7 +324,8 @@ class OpenWatches(StandingSource):
         """Forget the ended watches. A leader that misses the UNWATCH drops them after some silence."""
         unwatched: list[tuple[int, int]] = []
         while self._ended:
-            if (watch := self._watches.pop(self._ended.popleft(), None)) is None:
+            watch = self._watches.pop(self._ended.popleft(), None)
+            if watch is None:
                 continue
             self._free_numbers.append(watch.number)
             if watch.poll is not None:
@@ -306,4 +333,6 @@ class OpenWatches(StandingSource):
                 watch.poll = None
             if watch.last_request:
                 unwatched.append((watch.number, watch.last_request))
-        return [(wire.UNWATCH, wire.encode(unwatched))] if unwatched else []
+        if not unwatched:
+            return []
+        return [(wire.UNWATCH, wire.encode(unwatched))]

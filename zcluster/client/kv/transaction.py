@@ -123,9 +123,14 @@ class Transaction(_Transaction):
     def commit(self, timeout: float = 10) -> TransactionResult:
         """Send the transaction, and wait for its outcome.
 
-        Raises: Unknown or NoQuorum, as `put` does. If one operation cannot be applied, none is, and its error is
-        raised:
-            LeaseExpired, TooLarge, or InvalidInput (an `increment` of a value that is not a number).
+        If one operation cannot be applied, none is, and its error is raised.
+
+        Raises:
+            Unknown: No answer came in time, and the transaction may have been applied.
+            NoQuorum: No answer came in time, and it was certainly not applied.
+            LeaseExpired: A put names a lease that has ended.
+            TooLarge: A key or value exceeds its limit.
+            InvalidInput: An `increment` has met a value that is not a number.
         """
         op, size_bytes = self._operation()
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from types import NoneType
 from typing import Any
 
@@ -34,8 +35,10 @@ class ExpiryOperations:
     def grant(self, op: list[Any]) -> Any:
         if list(map(type, op)) != [int] * 3 or not (0 < op[1] < 1 << 63 and _is_ttl(op[2])):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
-        if op[1] not in self._state.leases.ttls and (refused := self._no_more_leases()):
-            return refused
+        if op[1] not in self._state.leases.ttls:
+            refused = self._no_more_leases()
+            if refused:
+                return refused
         return self._state.leases.grant(op[1], op[2])
 
     def _no_more_leases(self) -> list[Any] | None:
@@ -53,7 +56,8 @@ class ExpiryOperations:
     def _no_more(self, count: int, what: str) -> list[Any] | None:
         most = self._state.limits.leases_max
         if self._state.version < QUOTA_SINCE:  # both kinds share the limit
-            count, what = len(self._state.leases.ttls), "leases and keys with a ttl"
+            count = len(self._state.leases.ttls)
+            what = "leases and keys with a ttl"
         if count < most:
             return None
         if self._state.version < LIMITS_SINCE:
@@ -67,14 +71,16 @@ class ExpiryOperations:
         if list(map(type, op)) != [int, str, bytes, int]:
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         _, key, value, lease = op
-        if refused := self._state.too_large(key, value):
+        refused = self._state.too_large(key, value)
+        if refused:
             return refused
         if lease not in self._state.leases.ttls:
             return [E_NO_LEASE, "there is no such lease, or no longer; nothing was changed"]
         most = self._state.limits.lease_keys_max
         if len(self._state.leases.keys_of(lease)) >= most and self._state.leases.owner.get(key) != lease:
             return self._refusal(f"the lease has {most} keys", "lease_keys_max")
-        if refused := self._state.no_room(key, value):
+        refused = self._state.no_room(key, value)
+        if refused:
             return refused
         revision = self._state.change(key, value)
         self._state.leases.bind(key, lease)
@@ -84,11 +90,15 @@ class ExpiryOperations:
         if list(map(type, op)) != [int, str, bytes, int] or not _is_ttl(op[3]):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         _, key, value, ttl_ms = op
-        if refused := self._state.too_large(key, value):
+        refused = self._state.too_large(key, value)
+        if refused:
             return refused
-        if key not in self._state.leases.ttls and (refused := self._no_more_ttls()):
-            return refused
-        if refused := self._state.no_room(key, value):
+        if key not in self._state.leases.ttls:
+            refused = self._no_more_ttls()
+            if refused:
+                return refused
+        refused = self._state.no_room(key, value)
+        if refused:
             return refused
         revision = self._state.change(key, value)
         self._start_ttl(key, ttl_ms)
@@ -106,8 +116,10 @@ class ExpiryOperations:
         if list(map(type, op)) != [int, str, int, int] or not _is_ttl(op[3]):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         untied = op[1] not in self._state.leases.owner
-        if untied and (refused := self._no_more_ttls()):
-            return refused
+        if untied:
+            refused = self._no_more_ttls()
+            if refused:
+                return refused
         number = self._values.increment(op[:3])
         if untied and type(number) is int:
             self._start_ttl(op[1], op[3])
@@ -118,15 +130,18 @@ class ExpiryOperations:
         if list(map(type, op)) not in ([int, str, int], [int, str, NoneType]) or not (op[2] is None or _is_ttl(op[2])):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         _, key, ttl_ms = op
-        stored, owner = self._map.stored(key), self._state.leases.owner.get(key)
+        stored = self._map.stored(key)
+        owner = self._state.leases.owner.get(key)
         if stored is None:
             return False
         if owner is None and ttl_ms is None:
             return [E_BAD_ARGUMENTS, "the key has no ttl to start again; give it one: renew(key, ttl=SECONDS)"]
         if owner not in (None, OWN):
             return [E_BAD_ARGUMENTS, "the key lives as long as its lease; to give it a ttl instead, put it with one"]
-        if owner is None and (refused := self._no_more_ttls()):
-            return refused
+        if owner is None:
+            refused = self._no_more_ttls()
+            if refused:
+                return refused
         if self._state.undo is not None:
             self._state.undo.append((key, stored, self._state.leases.tie_of(key)))
         ttl_ms = ttl_ms or self._state.leases.ttls[key][0]
@@ -169,7 +184,10 @@ class ExpiryOperations:
         _, current = self._state.leases.ttls.get(lease, (0, None))
         if current != serial:
             return False
-        for key in self._state.leases.end(lease) if type(lease) is int else [lease]:
+        keys: Iterable[int | str] = [lease]
+        if type(lease) is int:
+            keys = self._state.leases.end(lease)
+        for key in keys:
             self._state.change(str(key), None)
         return True
 

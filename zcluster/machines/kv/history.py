@@ -44,7 +44,8 @@ class Block(NamedTuple):
     def records(self, after: int) -> Iterator[Record]:
         """Return the changes after a revision."""
         start = max(after - self.first, 0)
-        keys, values = self.changes[2 * start :: 2], self.changes[2 * start + 1 :: 2]
+        keys = self.changes[2 * start :: 2]
+        values = self.changes[2 * start + 1 :: 2]
         return zip(count(self.first + start + 1), keys, values, self.replaced[start:], strict=False)
 
 
@@ -129,7 +130,8 @@ class History:
     def _settle_in_halves(self, counted: int) -> None:
         """Spread the newest changes over several blocks: one small request can delete gigabytes."""
         middle = (counted + len(self.replaced)) // 2
-        changes, replaced = self.latest[2 * middle :], self.replaced[middle:]
+        changes = self.latest[2 * middle :]
+        replaced = self.replaced[middle:]
         del self.latest[2 * middle :], self.replaced[middle:]
         self.settle()
         self.latest += changes
@@ -145,7 +147,8 @@ class History:
 
     def _evict(self) -> None:
         while len(self._blocks) > 2 and (self._bytes > self.bytes_max or self.last - self.first > self.changes_max):
-            block, size_bytes = self._blocks.popleft(), self._sizes.popleft()
+            block = self._blocks.popleft()
+            size_bytes = self._sizes.popleft()
             self.first = block.last
             self._bytes -= size_bytes
             if self.evicted is not None:
@@ -187,9 +190,17 @@ class History:
         return _rows([(block, len(block.replaced)) for block in self._blocks], self.first, version >= PREVIOUS_SINCE)
 
     def load(self, rows: list[Any]) -> None:
-        """Load one of `capture`'s lists. The first one sets the start of the history. Raises: ValueError, TypeError."""
+        """Load one of `capture`'s lists. The first one sets the start of the history.
+
+        Raises:
+            ValueError: The data is malformed.
+            TypeError: The data is malformed.
+        """
         first, *changes = rows
-        replaced = changes.pop() if changes and type(changes[-1]) is list else [None] * (len(changes) // 2)
+        if changes and type(changes[-1]) is list:
+            replaced = changes.pop()
+        else:  # an earlier cluster version has not stored the replaced values
+            replaced = [None] * (len(changes) // 2)
         if len(changes) != 2 * len(replaced) or type(first) is not int:
             raise ValueError("a change without its value")
         if self.first == self.last:
@@ -201,7 +212,9 @@ class History:
         if not {bytes}.issuperset(map(type, changes[1::2])) or not kinds <= {bytes, int, type(None)}:
             raise ValueError("a change whose value is none")
         self.latest += changes
-        self.replaced += self._resolve(replaced) if int in kinds else replaced
+        if int in kinds:
+            replaced = self._resolve(replaced)
+        self.replaced += replaced
         self.settle()
 
     def _resolve(self, replaced: list[Any]) -> list[bytes | None]:
@@ -210,11 +223,17 @@ class History:
         written: list[bytes] = []
         for block in blocks:
             written += block.changes[1::2]
-        first, last = blocks[0].first, blocks[0].first + len(written)
-        return [
-            value if type(value) is not int else written[value - first - 1] if first < value <= last else None
-            for value in replaced
-        ]
+        first = blocks[0].first
+        last = first + len(written)
+        resolved: list[bytes | None] = []
+        for value in replaced:
+            if type(value) is not int:
+                resolved.append(value)
+            elif first < value <= last:
+                resolved.append(written[value - first - 1])
+            else:
+                resolved.append(None)
+        return resolved
 
 
 def _rows(blocks: list[tuple[Block, int]], first: int, with_replaced: bool) -> Iterator[list[Any]]:

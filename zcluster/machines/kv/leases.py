@@ -203,7 +203,13 @@ class Leases:
         return _rows(self.ttls.copy(), self.owner.copy(), self.deadlines.copy(), self.undated.copy())
 
     def load(self, rows: list[Any]) -> None:
-        """Load one of `capture`'s lists. Raises: ValueError, TypeError, KeyError."""
+        """Load one of `capture`'s lists.
+
+        Raises:
+            ValueError: The data is malformed.
+            TypeError: The data is malformed.
+            KeyError: The data is malformed.
+        """
         for row in rows:
             if len(row) != 2:
                 self._load_ttl(*row)

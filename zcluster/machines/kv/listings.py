@@ -115,7 +115,11 @@ class RangeOperations:
         return self._list(op, PAGE_KEYS, GONE_MAX)
 
     def _begin_listing(self) -> None:
-        """Bring the index up to date for a query. Raises: NotNow."""
+        """Bring the index up to date for a query.
+
+        Raises:
+            NotNow: The index is not up to date yet, so the query must be repeated later.
+        """
         if not self._may_list:
             self._map.index_new_keys()
             if self._listed >= TURN_KEYS or self._map.index.missing > INDEX_LAG_MAX:
@@ -131,7 +135,11 @@ class RangeOperations:
             self._map.index.work(self._map.index.backlog)
 
     def _list(self, op: list[Any], count_max: int, gone_max: int) -> Any:
-        """Return one page. Raises: NotNow, if it would skip more than `gone_max` deleted keys."""
+        """Return one page.
+
+        Raises:
+            NotNow: If it would skip more than `gone_max` deleted keys.
+        """
         if len(op) != 4 or type(op[1]) is not str or not (op[2] is None or type(op[2]) is str):
             return [E_BAD_REQUEST, BAD_ARGUMENTS]
         if type(op[3]) is not int or op[3] < 1:
@@ -168,7 +176,11 @@ class RangeOperations:
         return [pairs, False]
 
     def scan(self, op: list[Any]) -> Any:
-        """Return one page of a listing or count at one revision. Raises: NotNow."""
+        """Return one page of a listing or count at one revision.
+
+        Raises:
+            NotNow: The index is not up to date yet, so the query must be repeated later.
+        """
         if len(op) != 7 or not all(type(part) in kinds for part, kinds in zip(op[1:], _SCAN_TYPES, strict=True)):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         _, prefix, after, limit, scan_id, revision, with_values = op
@@ -261,7 +273,12 @@ class RangeOperations:
         return FewKeys([], [E_TOO_LARGE, text])
 
     def delete_prefix(self, op: list[Any]) -> Any:
-        """Delete by prefix. Raises: Unfinished, but only if the store has no other operation in this frame."""
+        """Delete the keys with a prefix.
+
+        Raises:
+            Unfinished: Keys are left for the next turn. That happens only if the store has no other operation in this
+                frame.
+        """
         if self._state.alone and self._state.undo is None and list(map(type, op)) == [int, str]:
             return self._delete_slice(op[1])
         keys, error = self._few_keys(op, "delete_prefix")

@@ -45,7 +45,13 @@ def write_sections(
 
 
 def read_sections(version: int, sections: Iterator[Section], new_history: Callable[[int], History]) -> Contents:
-    """Read the sections of a checkpoint of this cluster version. Raises: ValueError, TypeError, KeyError."""
+    """Read the sections of a checkpoint of this cluster version.
+
+    Raises:
+        ValueError: The data is malformed.
+        TypeError: The data is malformed.
+        KeyError: The data is malformed.
+    """
     leases = Leases()
     revision, quota_bytes, leases.clock_ms, leases.starts, numbers = next(sections).content
     limits = None
@@ -83,9 +89,12 @@ def new_map() -> dict[str, bytes]:
 
 
 def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:
-    """Return the keys and stored values in one of the lists of `View.pairs`. Raises: ValueError.
+    """Return the keys and stored values in one of the lists of `View.pairs`.
 
     A node may have to read a million pairs before it serves again, so no Python code runs for each pair.
+
+    Raises:
+        ValueError: The data is malformed.
     """
     keys, values = chunk[::2], chunk[1::2]
     if len(keys) != len(values):

@@ -96,7 +96,8 @@ class KvStore(FirstService):
         self._use(StoreState(key_bytes_max, value_bytes_max, limits))
 
     def _use(self, state: StoreState) -> None:
-        self._state, self._map = state, state.map
+        self._state = state
+        self._map = state.map
         self._values = ValueOperations(state)
         self._expiry = ExpiryOperations(state, self._values)
         self._listings = RangeOperations(state)
@@ -142,7 +143,9 @@ class KvStore(FirstService):
     def set_version(self, version: int) -> None:
         """See Service.set_version."""
         super().set_version(version)
-        excluded = _NOT_IN_TRANSACTIONS if version >= QUOTA_SINCE else _NOT_IN_TRANSACTIONS | {OP_LIST}
+        excluded = set(_NOT_IN_TRANSACTIONS)
+        if version < QUOTA_SINCE:
+            excluded.add(OP_LIST)
         self._transactions.steps = {code: handler for code, handler in self._logged.items() if code not in excluded}
         self._state.set_version(version)
 
@@ -278,8 +281,10 @@ class KvStore(FirstService):
     def _put_all(self, puts: Puts) -> list[Any]:
         """Apply puts column by column. This runs no Python code for each put and takes half the time."""
         _, keys, values = zip(*puts, strict=True)
-        state, usage = self._state, self._state.usage
-        key_length, value_length = max(map(len, keys)), max(map(len, values))
+        state = self._state
+        usage = state.usage
+        key_length = max(map(len, keys))
+        value_length = max(map(len, values))
         growth_max = (key_length + value_length + KEY_BYTES) * len(keys)
         if (
             key_length > state.short_key
@@ -349,7 +354,8 @@ class KvStore(FirstService):
 
     def hash_into(self, digest: blake2b) -> None:
         """See Service.hash_into. The history is left out, because it follows from the rest of the log."""
-        if counters := self._counters():
+        counters = self._counters()
+        if counters:
             digest.update(encode(counters))
         for pair in self._state.items(as_in_checkpoints=True):
             digest.update(encode(pair))
@@ -361,7 +367,8 @@ class KvStore(FirstService):
         leases: Iterable[list[Any]] = ()
         changes: Iterable[list[Any]] = ()
         if self._state.version >= REVISIONS_SINCE:
-            leases, changes = self._state.leases.capture(), self._state.changes.capture(self._state.version)
+            leases = self._state.leases.capture()
+            changes = self._state.changes.capture(self._state.version)
         view = self.freeze()
         return Capture(
             write_sections([self._state.revision, *self._counters()], leases, view.pairs(), changes), view.close

@@ -43,8 +43,11 @@ class Transactions:
             text = f"it has {sum(map(len, parts))} parts; transaction_ops_max, a setting, allows {most}"
             return [E_LIMIT, text + self._state.how_to_raise("transaction_ops_max")]
         succeeded = all(self._compare(*comparison) for comparison in comparisons)
-        before, changes = self._state.revision, self._state.changes.latest
-        length, size_bytes, starts = len(changes), self._state.usage.size_bytes, self._state.leases.starts
+        revision_before = self._state.revision
+        changes = self._state.changes.latest
+        length = len(changes)
+        size_bytes = self._state.usage.size_bytes
+        starts = self._state.leases.starts
         undo = self._state.undo = []
         self._journal.begin()
         results: list[Any] = []
@@ -54,12 +57,12 @@ class Transactions:
             if _is_error(results[-1]):
                 break
         self._state.undo = None
-        growth_bytes, self._state.usage.size_bytes = self._state.usage.size_bytes - size_bytes, size_bytes
-        error = (
-            results[-1]
-            if results and _is_error(results[-1])
-            else self._state.usage.refusal(growth_bytes, self._state.version)
-        )
+        growth_bytes = self._state.usage.size_bytes - size_bytes
+        self._state.usage.size_bytes = size_bytes
+        if results and _is_error(results[-1]):
+            error = results[-1]
+        else:
+            error = self._state.usage.refusal(growth_bytes, self._state.version)
         self._journal.end(committed=error is None)
         if error is None:
             self._state.usage.size_bytes += growth_bytes
@@ -70,12 +73,15 @@ class Transactions:
             elif self._map.exists(key):
                 self._map.remove(key)
             self._state.leases.tie_again(key, tie)
-        self._state.revision, self._state.leases.starts = before, starts
+        self._state.revision = revision_before
+        self._state.leases.starts = starts
         del changes[length:], self._state.changes.replaced[length // 2 :]
         return error
 
     def _compare(self, key: str, operand: bytes | int | None) -> bool:
-        return (self._state.revision_of(key) if type(operand) is int else self._state.value(key)) == operand
+        if type(operand) is int:
+            return self._state.revision_of(key) == operand
+        return self._state.value(key) == operand
 
 
 def _is_error(result: Any) -> bool:
@@ -93,4 +99,6 @@ def _read_transaction(op: list[Any]) -> list[list[Any]] | None:
                 return None
     except (ValueError, TypeError, IndexError, RecursionError):
         return None
-    return parts if len(op) == 2 and type(first) is type(second) is list else None
+    if len(op) != 2 or type(first) is not list or type(second) is not list:
+        return None
+    return [comparisons, first, second]

@@ -64,7 +64,9 @@ class QuotaDuty(LeaderDuty[KvStore]):
         quota = self._check.change(
             self.service.usage, replica.member_count or 1, replica.leading_term or 0, replica.now
         )
-        return None if quota is None else Work([OwnProposal(wire.leader_frame([[wire.OP_QUOTA, quota]]))])
+        if quota is None:
+            return None
+        return Work([OwnProposal(wire.leader_frame([[wire.OP_QUOTA, quota]]))])
 
     def step_down(self) -> Sequence[Waiter]:
         return ()
@@ -119,10 +121,13 @@ class LeaseExpiry(LeaderDuty[KvStore]):
         self._inherited_index: Index | None = None  # the end of the log when that term began, until it is applied
 
     def next_deadline(self) -> Nanoseconds:
-        return NEVER if self.holds_writes else self.clock.due  # while writes are held, the next commit brings a turn
+        if self.holds_writes:  # while writes are held, the next commit brings a turn
+            return NEVER
+        return self.clock.due
 
     def turn(self, replica: ReplicaView) -> Work | None:
-        leases, clock = self.service.leases, self.clock
+        leases = self.service.leases
+        clock = self.clock
         if not leases.ttls and not clock.counting:
             return None
         now = replica.now
@@ -138,14 +143,22 @@ class LeaseExpiry(LeaderDuty[KvStore]):
         frame = clock.end(leases, now)
         if frame is None:
             return None
-        return Work([OwnProposal(frame, lambda index: clock.refused(now) if index is None else clock.proposed(index))])
+
+        def on_proposed(index: int | None) -> None:
+            if index is None:
+                clock.refused(now)
+            else:
+                clock.proposed(index)
+
+        return Work([OwnProposal(frame, on_proposed)])
 
     def end_turn(self, replica: ReplicaView) -> None:
         term = replica.leading_term
         if term is None:
             return
         if term != self._led_term:
-            self._led_term, self._inherited_index = term, replica.last_index
+            self._led_term = term
+            self._inherited_index = replica.last_index
         if self._inherited_index is not None and replica.applied_index >= self._inherited_index:
             self._inherited_index = None
             self.clock.inherit(self.service.leases, replica.now)
@@ -199,13 +212,16 @@ class TtlTicks(LeaderDuty[KvStore]):
 
     def next_deadline(self) -> Nanoseconds:
         ttl_clock = self._expiry.clock.ttl_clock
-        return NEVER if ttl_clock is None or self._expiry.holds_writes else ttl_clock.due
+        if ttl_clock is None or self._expiry.holds_writes:
+            return NEVER
+        return ttl_clock.due
 
     def turn(self, replica: ReplicaView) -> Work | None:
         clock = self._expiry.clock
         if not clock.counting or self._expiry.holds_writes:
             return None
-        ttl_clock, resumed = clock.ttl_clock, clock.take_resumed()
+        ttl_clock = clock.ttl_clock
+        resumed = clock.take_resumed()
         proposals = [
             OwnProposal(wire.leader_frame(resumed[start : start + wire.OPS_MAX]))
             for start in range(0, len(resumed), wire.OPS_MAX)
@@ -213,7 +229,9 @@ class TtlTicks(LeaderDuty[KvStore]):
         if ttl_clock is not None and replica.now >= ttl_clock.due:
             frame = wire.leader_frame([ttl_clock.tick(self.service.leases, replica.now)])
             proposals.append(OwnProposal(frame, lambda index: None if index is None else ttl_clock.proposed(index)))
-        return Work(proposals) if proposals else None
+        if not proposals:
+            return None
+        return Work(proposals)
 
     def step_down(self) -> Sequence[Waiter]:
         return ()  # the ttl clock is reset together with the lease clock
@@ -242,13 +260,17 @@ class WatchDuty(LeaderDuty[KvStore]):
         if not self.watches.active:
             return None
         self.watches.follow(self.service.changes, replica.now)
-        return Work(replies=self.watches.answers(replica.now)) if self.watches.active else None
+        if not self.watches.active:
+            return None
+        return Work(replies=self.watches.answers(replica.now))
 
     def end_turn(self, replica: ReplicaView) -> None:
         self.watches.follow(self.service.changes, replica.now)  # followers keep the trail too, in case they take over
 
     def step_down(self) -> Sequence[Waiter]:
-        return self.watches.clear() if self.watches.active else ()
+        if not self.watches.active:
+            return ()
+        return self.watches.clear()
 
     def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
         if kind == wire.UNWATCH:
@@ -268,8 +290,10 @@ class WatchDuty(LeaderDuty[KvStore]):
         """Probe the watchers only when their number matters: for a status, or for a new watch at the limit."""
         if not self.watches.asked:
             return set()
-        kinds = (wire.STATUS, wire.WATCH, wire.WATCH_PREVIOUS) if self.watches.full else (wire.STATUS,)
-        return self.watches.clients() if kind in kinds else set()
+        is_watch_at_limit = self.watches.full and kind in (wire.WATCH, wire.WATCH_PREVIOUS)
+        if kind == wire.STATUS or is_watch_at_limit:
+            return self.watches.clients()
+        return set()
 
     def drop_clients(self, gone: set[bytes], now: Nanoseconds) -> None:
         self.watches.drop_clients(gone)

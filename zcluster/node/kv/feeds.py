@@ -163,7 +163,8 @@ class FeedIndex:
 def backfill(wanted: dict[Feed, int], trail: Trail) -> Iterator[int]:
     """Extend each feed back to a revision, as far as the changes are still known, in one pass for all of them.
 
-    Yields: the number of changes that a step has looked through. The feeds change after the last step.
+    Yields:
+        The number of changes that a step has looked through. The feeds change after the last step.
     """
     history = trail.history
     after, up_to = min(wanted.values()), max(feed.floor for feed in wanted)

@@ -104,7 +104,8 @@ class LeaseClock:
             return
         if term != self._term:
             self._reset()
-            self.counting, self._term = True, term
+            self.counting = True
+            self._term = term
             self._grants = leases.grants
             self._renew(leases, now)
         elif now - self._expected_at >= PAUSE:
@@ -113,8 +114,9 @@ class LeaseClock:
             self._take_granted(leases, now)
         if leases.has_clock:
             self.ttl_clock = self.ttl_clock or TtlClock(leases.clock_ms, now)
-            replayed, self._replaying = self._replaying, self.ttl_clock.follow(leases, applied, now)
-            if replayed and not self._replaying:  # once, and not in each turn of a long replay
+            was_replaying = self._replaying
+            self._replaying = self.ttl_clock.follow(leases, applied, now)
+            if was_replaying and not self._replaying:  # once, and not in each turn of a long replay
                 self._renew(leases, now)
         if self._uncounted:
             self._count_keys(leases, now)
@@ -135,7 +137,10 @@ class LeaseClock:
         return bool(self.over) or (not self._ending and now >= self._mark_at())
 
     def _mark_at(self) -> Nanoseconds:
-        return self._idle_at if self._unheard and self.ttl_clock is not None else NEVER
+        """Return the time at which the leases without a keep-alive are marked as idle."""
+        if not self._unheard or self.ttl_clock is None:
+            return NEVER
+        return self._idle_at
 
     def left_ms(self, leases: Leases, lease: LeaseId, now: Nanoseconds) -> int | None:
         """Return the time that a lease or key has left, or None if it is not counted yet."""
@@ -145,20 +150,27 @@ class LeaseClock:
 
     def take_resumed(self) -> list[list[Any]]:
         """Take the operations that resume the idle leases whose holders have sent a keep-alive."""
-        resumed, self._resumed = self._resumed, {}
+        resumed = self._resumed
+        self._resumed = {}
         return [[wire.OP_RESUME, lease] for lease in resumed]
 
     def keep(self, leases: Leases, asked: Sequence[int], now: Nanoseconds) -> list[bool] | None:
-        """Give leases a fresh ttl. Returns: whether each is alive; None: one of them is being ended, or is idle."""
+        """Give leases a fresh ttl.
+
+        Returns:
+            Whether each is alive; None: one of them is being ended, or is idle.
+        """
         if self._ending and not self._ending.keys().isdisjoint(asked):
             return None
-        ttls, known = leases.ttls, self._known
+        ttls = leases.ttls
+        known = self._known
         for lease in asked:
             granted = ttls.get(lease)
             if granted is not None and known.get(lease) is granted:  # else its time has not even begun
                 self._ends[lease] = now + granted[0] * MS
             self._unheard.pop(lease, None)
-        if idle := dict.fromkeys(filter(leases.is_idle, asked)):
+        idle = dict.fromkeys(filter(leases.is_idle, asked))
+        if idle:
             self._resumed |= idle
             return None
         return [lease in ttls for lease in asked]
@@ -168,7 +180,8 @@ class LeaseClock:
 
         Call `proposed` or `refused` afterwards.
         """
-        over, self.over = self.over, []
+        over = self.over
+        self.over = []
         for lease in over:
             if lease not in leases.ttls:
                 self._forget(lease)
@@ -176,7 +189,10 @@ class LeaseClock:
                 self._stand(lease, self._ends[lease])
             else:
                 self._ending[lease] = leases.ttls[lease][1]
-        for _ in range(min(len(self._unheard), IDLE_MAX) if now >= self._mark_at() else 0):
+        idle_count = 0
+        if now >= self._mark_at():
+            idle_count = min(len(self._unheard), IDLE_MAX)
+        for _ in range(idle_count):
             lease, _ = self._unheard.popitem()
             if lease in leases.ttls and not leases.is_idle(lease):
                 self._ending.setdefault(lease, None)
@@ -185,7 +201,9 @@ class LeaseClock:
             [wire.OP_IDLE, lease] if serial is None else [wire.OP_EXPIRE, lease, serial]
             for lease, serial in self._ending.items()
         ]
-        return wire.leader_frame(ops) if ops else None
+        if not ops:
+            return None
+        return wire.leader_frame(ops)
 
     def proposed(self, index: Index) -> None:
         """Record the index at which the frame of `end` was proposed."""
@@ -228,9 +246,14 @@ class LeaseClock:
         self._ending = {}
 
     def _set_due(self) -> None:
-        self.due = NEVER if self._ending else min(self._ticks[0] * TICK if self._ticks else NEVER, self._mark_at())
-        if self._uncounted and not self._ending:
+        if self._ending:
+            self.due = NEVER
+        elif self._uncounted:
             self.due = self._counted_at
+        elif self._ticks:
+            self.due = min(self._ticks[0] * TICK, self._mark_at())
+        else:
+            self.due = self._mark_at()
 
     def _renew(self, leases: Leases, now: Nanoseconds) -> None:
         """Count everything from now on: a fresh ttl, or what the log says is left.
@@ -240,7 +263,8 @@ class LeaseClock:
         """
         if leases.grants != self._grants:
             self._take_granted(leases, now)  # a key that was put again must not end by its earlier ttl meanwhile
-        for lease in leases.lease_ids() if leases.has_clock else leases.ttls:
+        counted_now = leases.lease_ids() if leases.has_clock else leases.ttls
+        for lease in counted_now:
             self._count(leases, lease, now + leases.recorded_ms(lease) * MS)
         self._uncounted = list(leases.ttls) if leases.has_clock else []
 
@@ -265,13 +289,16 @@ class LeaseClock:
         self._ends[lease] = end
 
     def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
-        known, ends = self._known, self._ends
+        known = self._known
+        ends = self._ends
         for lease, ttl_ms, serial in leases.since(self._grants):
-            before, granted = known.get(lease), leases.ttls[lease]
+            before = known.get(lease)
+            granted = leases.ttls[lease]
             if before is granted or (serial and before == granted):
                 continue  # an older one, named again
             known[lease] = granted
-            end, stands_at = now + ttl_ms * MS, ends.get(lease, NEVER)
+            end = now + ttl_ms * MS
+            stands_at = ends.get(lease, NEVER)
             ends[lease] = end
             if end < stands_at:
                 self._stand(lease, end)
@@ -289,7 +316,8 @@ class LeaseClock:
                 lists[tick].append(lease)
             else:
                 lists[tick] = [lease]
-        self._lists, self._ticks = lists, list(lists)
+        self._lists = lists
+        self._ticks = list(lists)
         heapify(self._ticks)
         self._standing = len(self._ends)
 

@@ -40,7 +40,11 @@ class TtlClock:
         self._proposed_at: Index = 0
 
     def follow(self, leases: Leases, applied: Index, now: Nanoseconds) -> bool:
-        """Take note of applied ticks and plan the next one. Returns: whether another leader's tick moved the clock."""
+        """Take note of applied ticks and plan the next one.
+
+        Returns:
+            Whether another leader's tick moved the clock.
+        """
         foreign = leases.clock_ms not in (self._clock_ms, self._proposed_ms)
         self._clock_ms = leases.clock_ms
         if foreign:

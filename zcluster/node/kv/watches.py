@@ -84,7 +84,11 @@ class WatchRequest(msgspec.Struct, eq=False):
 
 
 def decode_watch(waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> WatchRequest:
-    """Decode the body of a WATCH or WATCH_PREVIOUS request. Raises: InvalidInput."""
+    """Decode the body of a WATCH or WATCH_PREVIOUS request.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     try:
         asked = _decode(body)
     except wire.DecodeError as error:
@@ -97,7 +101,11 @@ def decode_watch(waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Wa
 
 
 def decode_unwatch(body: bytes) -> list[tuple[int, int]]:
-    """Decode the body of an UNWATCH request: (number, its last request) of each watch. Raises: InvalidInput."""
+    """Decode the body of an UNWATCH request: (number, its last request) of each watch.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     try:
         return _decode_closed(body)
     except wire.DecodeError as error:
@@ -164,7 +172,11 @@ class Watches:
 
     # -- opening and closing ------------------------------------------------------------------------------------------
     def ask(self, watch: WatchRequest) -> bool:
-        """Take a request. Returns: whether there was room."""
+        """Take a request.
+
+        Returns:
+            Whether there was room.
+        """
         key, request = watch.key, watch.waiter[1]
         former = self.asked.get(key)
         if request <= self._closed.get(key, -1) or (former is not None and request < former.waiter[1]):
@@ -211,7 +223,11 @@ class Watches:
             self._remove(oldest)
 
     def clear(self) -> list[Waiter]:
-        """Forget all watches. Returns: the requests that have had no answer."""
+        """Forget all watches.
+
+        Returns:
+            The requests that have had no answer.
+        """
         waiters = [watch.waiter for watch in self._unanswered]
         waiters += [answer.waiter for answer in self._answers if answer.kind == wire.RESULT]
         self._reset()
@@ -348,7 +364,11 @@ class Watches:
         return _Backfill(watches, backfill(wanted, self._trail) if wanted else iter(()))
 
     def _advance(self, running: _Backfill, room: int) -> bool:
-        """Look through about `room` changes. Returns: whether the backfill is complete."""
+        """Look through about `room` changes.
+
+        Returns:
+            Whether the backfill is complete.
+        """
         for looked in running.steps:
             room -= looked
             if room <= 0:
