@@ -639,8 +639,13 @@ class Channel:
         if done():
             return True
         give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
-        self._check()
-        return self.wait_until(done, give_up)
+        try:
+            self._check()
+            return self.wait_until(done, give_up)
+        except Closed:
+            if not done():  # another thread may have completed the wait and then closed the channel
+                raise
+        return True
 
     def wait_until(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
         """Like `wait`, for a shielded caller, until a monotonic time. It needs no `kick` before."""

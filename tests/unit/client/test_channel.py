@@ -321,6 +321,15 @@ def test_ctrl_c_leaves_the_channel_usable(client: Client, echo: Echo) -> None:
     assert set(client.answers.values()) == {2}  # no message was cut in half
 
 
+def test_a_wait_that_ends_just_before_the_close_has_its_result(client: Client) -> None:
+    def done() -> bool:
+        was_done = client.channel.closed
+        client.channel.close()
+        return was_done
+
+    assert client.channel.wait(done)
+
+
 def test_closing_wakes_waiters_and_is_final(client: Client) -> None:
     errors: list[BaseException] = []
     waiting = threading.Event()
