@@ -63,7 +63,9 @@ class Failure(msgspec.Struct, frozen=True):
     def parse(cls, found: str) -> Failure:
         """Parse a node's error file, `CLASS: reason`. A reason that the supervisor guessed may have no class."""
         code, colon, reason = found.partition(": ")
-        return cls(code, reason) if colon and code.isidentifier() else cls("", found)
+        if colon and code.isidentifier():
+            return cls(code, reason)
+        return cls("", found)
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
@@ -79,7 +81,9 @@ class ClusterStatus(msgspec.Struct, frozen=True):
         """Describe nodes that are "down", "paused" or "silent", with their fix, if any, and the fixes `then`."""
         code, verb = _ABSENT[condition]
         problems = tuple(Problem(code, (node,)) for node in nodes)
-        return cls(problems=problems, fixes=(Fix(verb, tuple(nodes)), *then) if verb else then)
+        if not verb:
+            return cls(problems=problems, fixes=then)
+        return cls(problems=problems, fixes=(Fix(verb, tuple(nodes)), *then))
 
 
 _ABSENT: Final = {
@@ -219,20 +223,46 @@ def text(item: Problem | ChangeStep | Fix | ClusterStatus, command: str = "zclus
     'n2 is paused. Fix: zcluster resume n2'
     """
     if isinstance(item, ClusterStatus):
-        problems = "; ".join(text(problem, command) for problem in item.problems)
-        helps = "; ".join(text(fix, command) for fix in item.fixes)
-        return problems + (f". Fix: {helps}" if helps else "")
+        return _status_text(item, command)
     if isinstance(item, Fix):
-        first = _fill(FIRST[item.first], item.facts | {"command": command}) if item.first else ""
-        return first + (f"{command} {shlex.join([item.verb, *item.args])}" if item.verb else "")
-    template = (PROBLEMS if isinstance(item, Problem) else CHANGE_STEPS).get(item.code, "{?}")
+        return _fix_text(item, command)
+    templates = PROBLEMS if isinstance(item, Problem) else CHANGE_STEPS
     try:
-        said = _fill(template, {"nodes": item.nodes} | item.facts)
-    except (KeyError, ValueError, TypeError):  # a code from a newer process: show its raw facts
-        facts = [*item.nodes, *(f"{name} {fact}" for name, fact in item.facts.items())]
-        return ": ".join([item.code.replace("_", " "), *filter(None, [", ".join(facts)])])
+        template = templates[item.code]
+        sentence = _fill(template, {"nodes": item.nodes} | item.facts)
+    except (KeyError, ValueError, TypeError):
+        return _raw_text(item)
     reason = item.facts.get("reason")
-    return f"{said}: {reason}" if reason and "{reason}" not in template else said
+    if reason and "{reason}" not in template:
+        return f"{sentence}: {reason}"
+    return sentence
+
+
+def _status_text(status: ClusterStatus, command: str) -> str:
+    problems = "; ".join(text(problem, command) for problem in status.problems)
+    fixes = "; ".join(text(fix, command) for fix in status.fixes)
+    if fixes:
+        return f"{problems}. Fix: {fixes}"
+    return problems
+
+
+def _fix_text(fix: Fix, command: str) -> str:
+    """Return the manual step of a fix, if it has one, followed by its command, if it has one."""
+    sentence = ""
+    if fix.first:
+        sentence += _fill(FIRST[fix.first], fix.facts | {"command": command})
+    if fix.verb:
+        sentence += f"{command} {shlex.join([fix.verb, *fix.args])}"
+    return sentence
+
+
+def _raw_text(item: Problem | ChangeStep) -> str:
+    """Return the code and facts of a record that fits no template, such as one from a newer process."""
+    name = item.code.replace("_", " ")
+    facts = ", ".join([*item.nodes, *(f"{key} {fact}" for key, fact in item.facts.items())])
+    if facts:
+        return f"{name}: {facts}"
+    return name
 
 
 def _fill(template: str, facts: Facts) -> str:
@@ -243,4 +273,6 @@ def _join(fact: Any) -> Any:
     """Join names with spaces, and groups of names with bars."""
     if not isinstance(fact, list | tuple):
         return fact
-    return " | ".join(map(_join, fact)) if fact and isinstance(fact[0], list | tuple) else " ".join(fact)
+    if fact and isinstance(fact[0], list | tuple):
+        return " | ".join(map(_join, fact))
+    return " ".join(fact)
