@@ -63,7 +63,8 @@ class Sample(NamedTuple):
 def collect(cluster: StatusSource) -> Iterator[Sample]:
     """Yield the current samples of a cluster. Their `labels` are in the catalog's order, without `cluster`.
 
-    Raises: NotRunning (there is no such cluster).
+    Raises:
+        NotRunning: There is no such cluster.
     """
     status = cluster.describe()
     yield from _of_cluster(status)
