@@ -21,24 +21,44 @@ def describe_services(runners: Sequence[JobRunner], infos: Sequence[ServiceInfo]
     """Describe each service that runs or is deployed, by name. `infos` is None if the store did not answer."""
     services = {info.name: _describe_service(info) for info in infos or ()}
     for runner in runners:
-        for name in runner.services if runner.deployed else ():
-            module, why = runner.module or "", _why_down(runner)
-            if why or (name not in services and infos is not None):
-                problem = why or f"its job runner {'is paused' if runner.paused else 'has not announced it'}"
+        if not runner.deployed:
+            continue
+        module = runner.module or ""
+        for name in runner.services:
+            problem = _why_down(runner)
+            if not problem and infos is not None and name not in services:
+                problem = _why_unannounced(runner)
+            if problem:
                 services[name] = ServiceStatus(name=name, module=module, state="down", problem=problem)
             elif infos is None or runner.paused:  # the replicas go on, but their figures stand still
                 services[name] = ServiceStatus(name=name, module=module, state="unknown")
     return [services[name] for name in sorted(services)]
 
 
+def _why_unannounced(runner: JobRunner) -> str:
+    """Return why the store has no record of a service that this running job runner declares."""
+    if runner.paused:
+        return "its job runner is paused"
+    return "its job runner has not announced it"
+
+
+def _service_state(info: ServiceInfo) -> str:
+    if info.problem:
+        return "failing"
+    if info.replicas:
+        return "running"
+    if info.replicas_min or info.starting:
+        return "starting"
+    return "idle"
+
+
 def _describe_service(info: ServiceInfo) -> ServiceStatus:
     from zcluster.services.records import LATENCY_MS
 
-    is_idle = not info.replicas_min and not info.starting
     return ServiceStatus(
         name=info.name,
         module=info.module,
-        state="failing" if info.problem else "running" if info.replicas else "idle" if is_idle else "starting",
+        state=_service_state(info),
         problem=shorten(info.problem, REASON_CHARACTERS_MAX) or None,
         replicas=info.replicas,
         replicas_starting=info.starting,
@@ -57,28 +77,47 @@ def _describe_service(info: ServiceInfo) -> ServiceStatus:
 
 def describe_consumers(runners: Sequence[JobRunner], streams: Sequence[StreamStatus] | None) -> list[ConsumerStatus]:
     """Describe each deployed consumer, by name. `streams` is None if the store did not answer."""
-    groups = {(group.stream, group.name): group for stream in streams or () for group in stream.groups}
-    records = None if streams is None else {stream.info.name: stream.records for stream in streams}
-    consumers = [
-        _describe_consumer(runner, report, groups.get((report.stream, report.group)), records)
-        for runner in runners
-        if runner.deployed
-        for report in runner.consumers
-    ]
+    groups: dict[tuple[str, str], GroupInfo] = {}
+    record_counts = None
+    if streams is not None:
+        record_counts = {stream.info.name: stream.records for stream in streams}
+        for stream in streams:
+            groups.update({(group.stream, group.name): group for group in stream.groups})
+    consumers = []
+    for runner in runners:
+        if not runner.deployed:
+            continue
+        for report in runner.consumers:
+            group = groups.get((report.stream, report.group))
+            consumers.append(_describe_consumer(runner, report, group, record_counts))
     return sorted(consumers, key=lambda consumer: consumer.name)
 
 
+def _consumer_state(runner: JobRunner, report: ConsumerReport, group: GroupInfo | None) -> tuple[str, str]:
+    """Return a consumer's state, and its problem, which may be empty."""
+    why_down = _why_down(runner)
+    if why_down:
+        return "down", why_down
+    if report.problem:
+        return "failing", report.problem
+    if group is not None and group.blocked:
+        first = group.blocked[0]
+        return "blocked", f"the record at offset {first.offset} fails: {first.error}"
+    if runner.paused:
+        return "unknown", ""
+    if report.running:
+        return "running", ""
+    return "starting", ""
+
+
 def _describe_consumer(
-    runner: JobRunner, report: ConsumerReport, group: GroupInfo | None, records: Mapping[str, int] | None
+    runner: JobRunner, report: ConsumerReport, group: GroupInfo | None, record_counts: Mapping[str, int] | None
 ) -> ConsumerStatus:
-    if problem := _why_down(runner):
-        state = "down"
-    elif problem := report.problem:
-        state = "failing"
-    elif group is not None and group.blocked:
-        state, problem = "blocked", f"the record at offset {group.blocked[0].offset} fails: {group.blocked[0].error}"
-    else:
-        state = "unknown" if runner.paused else "running" if report.running else "starting"
+    """Describe one consumer. `record_counts` has the length of each stream, or is None if the store did not answer."""
+    state, problem = _consumer_state(runner, report, group)
+    dead_letter_count = None
+    if report.dead_letters and record_counts is not None:
+        dead_letter_count = record_counts.get(report.dead_letters, 0)
     return ConsumerStatus(
         name=report.name,
         stream=report.stream,
@@ -93,7 +132,7 @@ def _describe_consumer(
         errors=report.failures,
         restarts=report.restarts,
         dead_letters=report.dead_letters,
-        dead_letter_count=records.get(report.dead_letters, 0) if report.dead_letters and records is not None else None,
+        dead_letter_count=dead_letter_count,
     )
 
 

@@ -6,6 +6,7 @@ These problems are warnings. The cluster itself is sound, so its state and the e
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from zcluster.base.problems import Fix, Problem
@@ -73,7 +74,8 @@ def _parts_text(deployment: Deployment) -> str:
 def _of_runners(runners: Sequence[JobRunner]) -> Iterator[tuple[Problem, list[Fix]]]:
     see_log = Fix("logs", ("jobs",))
     for runner in runners:
-        name, facts = (runner.name,), {"module": runner.module}
+        name = (runner.name,)
+        facts = {"module": runner.module}
         if runner.paused:
             yield Problem("job_runner_paused", name), [Fix("resume", name)]
         elif runner.deployed and runner.state == "failed":
@@ -123,6 +125,7 @@ def _of_schedules(
 def _of_queues(
     runners: Sequence[JobRunner], queues: Sequence[QueueInfo], inactive: Sequence[Deployment]
 ) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Explain the jobs that wait because no job runner has their function, or serves their queue."""
     pending = _pending_modules(runners)
     for queue in queues:
         missing = sorted(queue.undeployed.items(), key=lambda item: -item[1])[:FUNCTIONS_MAX]
@@ -133,37 +136,57 @@ def _of_queues(
                 facts = {"queue": queue.name, "function": function, "waiting": count}
                 yield Problem("jobs_not_deployed", facts=facts), fixes[function]
         elif waiting or (queue.counts["running"] and not queue.runners):
-            interrupted = 0 if queue.runners else queue.counts["running"]
-            problem = Problem("jobs_without_runner", facts={"queue": queue.name, "waiting": waiting + interrupted})
-            remedies = [fix for of_function in fixes.values() for fix in of_function]
-            yield problem, remedies if fixes or pending or inactive else [_deploy("MODULE")]
+            if not queue.runners:  # the running jobs were interrupted, and wait too
+                waiting += queue.counts["running"]
+            problem = Problem("jobs_without_runner", facts={"queue": queue.name, "waiting": waiting})
+            if fixes or pending or inactive:
+                yield problem, list(chain.from_iterable(fixes.values()))
+            else:
+                yield problem, [_deploy("MODULE")]
 
 
 def _of_controls(queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fix]]]:
     """Explain what holds up the jobs of a queue that has its job runners."""
     for queue in queues:
-        name, schedules, is_paused = queue.name, queue.schedules, queue.paused
+        name = queue.name
         for function, why in list(queue.unstartable.items())[:FUNCTIONS_MAX]:
             facts = {"queue": name, "function": function, "waiting": queue.functions[function]["waiting"]}
             reason = escape(why.removeprefix("it could not be started: "))
             yield Problem("jobs_cannot_start", facts=facts | {"reason": reason}), [Fix("logs", ("jobs",))]
-        if is_paused:
+        if queue.paused:
             facts = {"queue": name, "waiting": queue.counts["waiting"]}
             yield Problem("job_queue_paused", facts=facts), [Fix("jobs", ("resume", *_operand(name)))]
-        for held in [one for one in schedules if one.held_by and not is_paused][:FUNCTIONS_MAX]:
+        held_schedules = [schedule for schedule in queue.schedules if schedule.held_by and not queue.paused]
+        for held in held_schedules[:FUNCTIONS_MAX]:
             facts = {"queue": name, "schedule": held.name or held.function, "job": held.held_by}
             yield Problem("job_schedule_held", facts=facts), [Fix("jobs", ("show", *_operand(held.held_by or "")))]
         if queue.gives_way:
             yield Problem("job_history_gives_way", facts={"queue": name}), [Fix("jobs", ("purge", "done"))]
-        ignored = "the pause" if is_paused else "its stored schedules" if any(one.name for one in schedules) else ""
-        outdated = [one for one in queue.runners if one.outdated and one.state == "active"]
-        if ignored and outdated:
-            fixes = [_deploy(_module_of(f"{module}:")) for one in outdated for module in one.modules]
-            yield Problem("job_runner_outdated", facts={"queue": name, "ignored": ignored}), fixes
+        yield from _of_outdated_runners(queue)
+
+
+def _of_outdated_runners(queue: QueueInfo) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Explain that job runners of an older release ignore the queue's pause or its stored schedules."""
+    if queue.paused:
+        ignored = "the pause"
+    elif any(schedule.name for schedule in queue.schedules):
+        ignored = "its stored schedules"
+    else:
+        return
+    outdated = [runner for runner in queue.runners if runner.outdated and runner.state == "active"]
+    if not outdated:
+        return
+    fixes = []
+    for runner in outdated:
+        fixes += [_deploy(_module_of(f"{module}:")) for module in runner.modules]
+    yield Problem("job_runner_outdated", facts={"queue": queue.name, "ignored": ignored}), fixes
 
 
 def _operand(text: str) -> tuple[str, ...]:
-    return ("--", text) if text.startswith("-") else (text,)
+    """Return the command-line words for a name, with "--" in front if it would be taken for an option."""
+    if text.startswith("-"):
+        return ("--", text)
+    return (text,)
 
 
 def _module_of(function: str) -> str:
@@ -171,7 +194,9 @@ def _module_of(function: str) -> str:
     from zcluster.jobs.records import HOOK_PREFIX  # a cluster without jobs needs none of their imports
 
     module, colon, _ = function.removeprefix(HOOK_PREFIX).partition(":")
-    return module if colon and all(part.isidentifier() for part in module.split(".")) else "MODULE"
+    if colon and all(part.isidentifier() for part in module.split(".")):
+        return module
+    return "MODULE"
 
 
 def _deploy(module: str) -> Fix:

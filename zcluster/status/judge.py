@@ -55,7 +55,9 @@ def judge_quorums(status: Status) -> tuple[bool, bool]:
     With majorities the two are equal. With a smaller accept quorum, a leader may continue although too few nodes are
     left to elect one. A node that is being repaired does not vote.
     """
-    quorums, cuts, leader = status.quorums, status.network.cuts, status.leader
+    quorums = status.quorums
+    cuts = status.network.cuts
+    leader = status.leader
     able = [node.name for node in status.nodes if node.voter and node.responsive and not node.repair]
     electable = in_touch(able, cuts) >= quorums.leader
     leads = leader is not None and leader in able and in_touch(able, cuts, [leader]) >= quorums.write
@@ -90,13 +92,18 @@ def judge_processes(status: Status) -> str:
         and status.registered_workers == status.workers_expected
         and not any(worker.paused for worker in status.workers)
     )
-    return HEALTHY if is_healthy else DEGRADED
+    if is_healthy:
+        return HEALTHY
+    return DEGRADED
 
 
 def _is_changing(status: Status) -> bool:
     """Whether the membership is changing. A change that only waits for draining nodes to finish does not count."""
-    change, draining = status.change, len(status.draining)
-    return change is not None and not (draining and len(status.nodes) - draining == change.nodes)
+    if status.change is None:
+        return False
+    staying = len(status.nodes) - len(status.draining)
+    is_only_draining = bool(status.draining) and staying == status.change.nodes
+    return not is_only_draining
 
 
 def _network_problems(status: Status) -> list[Problem]:
@@ -104,6 +111,7 @@ def _network_problems(status: Status) -> list[Problem]:
 
 
 def _explain(status: Status) -> Findings:
+    """Return all problems of a cluster and their fixes, those of its processes first."""
     if status.state == STOPPED:
         return [Problem("stopped")], [Fix("up")]
     parts = (
@@ -115,7 +123,12 @@ def _explain(status: Status) -> Findings:
         _explain_outdated(status),
         explain_due_restarts(status),
     )
-    return [problem for problems, _ in parts for problem in problems], [fix for _, fixes in parts for fix in fixes]
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    for part_problems, part_fixes in parts:
+        problems += part_problems
+        fixes += part_fixes
+    return problems, fixes
 
 
 def explain_deployments(status: Status) -> Findings:
@@ -135,15 +148,21 @@ def explain_deployments(status: Status) -> Findings:
 
 # -- the processes ----------------------------------------------------------------------------------------------------
 def _explain_processes(status: Status) -> Findings:
+    """Return the problems of the nodes, the network, the router and the workers, and their fixes."""
     problems: list[Problem] = []
     if status.change is not None and _is_changing(status):
         problems.append(Problem("changing", facts={"size": status.change.nodes, "waits": status.change.text}))
-    problems += [problem for node in status.nodes if (problem := _node_problem(node, status)) is not None]
+    for node in status.nodes:
+        problem = _node_problem(node, status)
+        if problem is not None:
+            problems.append(problem)
     network_problems = _network_problems(status)
     problems += network_problems
-    difference = status.verified if status.verified is not None and not status.verified.equal else None
-    if difference is not None:
-        problems.append(Problem("states_differ", tuple(difference.odd), {"index": difference.index}))
+    verified = status.verified
+    states_differ = False
+    if verified is not None and not verified.equal:
+        states_differ = True
+        problems.append(Problem("states_differ", tuple(verified.odd), {"index": verified.index}))
     problems += _quorum_problems(status)
     fixes = _start_fixes(status)
     if not status.leader:
@@ -162,9 +181,12 @@ def _explain_processes(status: Status) -> Findings:
     workers = [worker.name for worker in status.workers if worker.paused and worker.node not in paused]
     problems += [Problem("worker_paused", (name,)) for name in workers]
     problems += _worker_problems(status)
-    fixes += [Fix("resume", (*paused, *workers))] if paused or workers else []
-    fixes += [Fix("heal")] if network_problems else []
-    fixes += [Fix("verify", ("--help",))] if difference is not None else []
+    if paused or workers:
+        fixes.append(Fix("resume", (*paused, *workers)))
+    if network_problems:
+        fixes.append(Fix("heal"))
+    if states_differ:
+        fixes.append(Fix("verify", ("--help",)))
     return problems, fixes
 
 
@@ -177,8 +199,10 @@ def _node_problem(node: NodeStatus, status: Status) -> Problem | None:
     """Return the node's most important problem, if it has one. A draining node may end at any moment."""
     about = (node.name,)
     if node.down is not None:
+        if not _is_needed(node, status):
+            return None
         facts = {"reason": node.failure or node.down.text or "starting", "failure": node.failure_code}
-        return Problem("node_down", about, facts) if _is_needed(node, status) else None
+        return Problem("node_down", about, facts)
     if node.paused:
         return Problem("node_paused", about)
     if node.name in status.draining:
@@ -202,9 +226,12 @@ def _start_fixes(status: Status) -> list[Fix]:
     intact_voters = status.quorums.voters - sum(name in status.voters for name in lost)
     can_wipe = intact_voters >= max(status.quorums.leader, status.quorums.write)
     startable = tuple(node.name for node in down if not node.failure)
-    fixes = [Fix("start", startable)] if startable else []
+    fixes = []
+    if startable:
+        fixes.append(Fix("start", startable))
     failed = [node for node in down if node.failure]
-    if full := [node.name for node in failed if node.disk_full]:
+    full = [node.name for node in failed if node.disk_full]
+    if full:
         fixes.append(Fix("", (), "make_room", {"directory": status.directory, "nodes": full}))
     fixes += [_fix_failure(node, status.directory, can_wipe) for node in failed if not node.disk_full]
     if lost and not can_wipe:
@@ -285,8 +312,10 @@ def _explain_outdated(status: Status) -> Findings:
     fixes = []
     if nodes == staying:
         fixes.append(Fix("restart"))
-    elif nodes or "router" in owners:
-        fixes.append(Fix("restart", (*nodes, "router") if "router" in owners else tuple(nodes)))
+    elif "router" in owners:
+        fixes.append(Fix("restart", (*nodes, "router")))
+    elif nodes:
+        fixes.append(Fix("restart", tuple(nodes)))
     if JOBS in owners:
         fixes.append(Fix("restart", (JOBS,)))
     if GATEWAY in owners and nodes != staying:
@@ -312,12 +341,17 @@ def _explain_segments(status: Status) -> Findings:
         for name, files in by_node.items()
         if files.failure
     ]
-    if low := tuple(name for name, files in by_node.items() if files.disk_is_low):
-        problems.append(Problem("disk_low", low))
-    fixes = [Fix("streams", (), "free_space", {"directory": status.directory})] if problems else []
-    if lost := max((files.lost for files in by_node.values()), default=0):
+    low_on_disk = tuple(name for name, files in by_node.items() if files.disk_is_low)
+    if low_on_disk:
+        problems.append(Problem("disk_low", low_on_disk))
+    fixes = []
+    if problems:
+        fixes.append(Fix("streams", (), "free_space", {"directory": status.directory}))
+    lost = max((files.lost for files in by_node.values()), default=0)
+    if lost:
         problems.append(Problem("segments_lost", (), {"count": lost}))
         fixes.append(Fix("verify"))
-    if damaged := tuple(name for name, files in by_node.items() if files.damaged > files.lost):
+    damaged = tuple(name for name, files in by_node.items() if files.damaged > files.lost)
+    if damaged:
         problems.append(Problem("segments_damaged", damaged))
     return problems, fixes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import chain, combinations, product
 from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
@@ -45,8 +46,7 @@ def describe_network(names: Sequence[str], rules: Mapping[str, Sequence[FaultRul
         for rule in rules.get(name, ()):
             left.append(rule.seconds_left)
             if rule.kind == "cut":
-                peers = [rule.peer] if rule.peer is not None else [other for other in names if other != name]
-                cuts |= {(name, peer) if rule.direction == "out" else (peer, name) for peer in peers}
+                cuts |= _cut_links(name, rule, names)
             elif rule.kind == "slow":
                 network.slow[name] = max(network.slow.get(name, 0.0), rule.delay_ms)
             else:
@@ -57,16 +57,33 @@ def describe_network(names: Sequence[str], rules: Mapping[str, Sequence[FaultRul
     return network
 
 
+def _cut_links(name: str, rule: FaultRule, names: Sequence[str]) -> set[Link]:
+    """Return the links that a rule of the node `name` cuts. A rule without a peer applies to all other nodes."""
+    peers = [other for other in names if other != name]
+    if rule.peer is not None:
+        peers = [rule.peer]
+    if rule.direction == "out":
+        return {(name, peer) for peer in peers}
+    return {(peer, name) for peer in peers}
+
+
 def in_touch(names: Collection[str], cuts: Iterable[Sequence[str]], of: Collection[str] | None = None) -> int:
-    """The largest number of `names` that one of them (or one of `of`) reaches both ways, itself included.
+    """Return how many of `names` the best-connected node reaches in both directions, itself included.
+
+    If `of` is given, only those nodes are candidates for the best-connected one.
 
     >>> cuts = [["n1", "n2"], ["n1", "n3"]]
     >>> in_touch(["n1", "n2", "n3"], cuts), in_touch(["n1", "n2", "n3"], cuts, ["n1"])
     (2, 1)
     """
     severed = {frozenset(link) for link in cuts}
-    centres = names if of is None else of
-    return max((sum(a == b or frozenset((a, b)) not in severed for b in names) for a in centres), default=0)
+    if of is None:
+        of = names
+    most = 0
+    for centre in of:
+        reached = [name for name in names if name == centre or frozenset((centre, name)) not in severed]
+        most = max(most, len(reached))
+    return most
 
 
 def explain_network(network: Network, names: Sequence[str]) -> list[Problem]:
@@ -81,22 +98,33 @@ def explain_network(network: Network, names: Sequence[str]) -> list[Problem]:
     n2 slow: 50 ms each way
     """
     cuts = set(network.cuts)
-    two_way = [(a, b) for i, a in enumerate(names) for b in names[i + 1 :] if {(a, b), (b, a)} <= cuts]
-    problems = []
-    if two_way:
-        involved = [name for name in names if any(name in pair for pair in two_way)]
-        sides = _sides(involved, {frozenset(pair) for pair in two_way})
-        for group in [sides] if sides is not None else [[[a], [b]] for a, b in two_way]:
-            problems.append(Problem("network_cut", tuple(name for side in group for name in side), {"sides": group}))
-    deaf = {b: tuple(a for a, listener in sorted(cuts) if listener == b and (b, a) not in cuts) for b in names}
-    problems += [
-        Problem("network_deaf", tuple(nodes), {"unheard": unheard}) for unheard, nodes in _alike(deaf) if unheard
-    ]
+    problems = _two_way_problems(cuts, names) + _one_way_problems(cuts, names)
     problems += [Problem("network_slow", tuple(nodes), {"delay_ms": ms}) for ms, nodes in _alike(network.slow)]
     for (loss, duplicate), nodes in _alike(network.flaky):
         facts = {"loss": loss, "duplicate": duplicate, "reason": _shares_text(loss, duplicate)}
         problems.append(Problem("network_flaky", tuple(nodes), facts))
     return problems
+
+
+def _two_way_problems(cuts: set[Link], names: Sequence[str]) -> list[Problem]:
+    """Describe the links that are cut in both directions: as one partition if they form one, or else pair by pair."""
+    pairs = [(a, b) for a, b in combinations(names, 2) if (a, b) in cuts and (b, a) in cuts]
+    involved = [name for name in names if any(name in pair for pair in pairs)]
+    sides = _sides(involved, {frozenset(pair) for pair in pairs})
+    if sides is None:
+        return [Problem("network_cut", (a, b), {"sides": [[a], [b]]}) for a, b in pairs]
+    return [Problem("network_cut", tuple(chain.from_iterable(sides)), {"sides": sides})]
+
+
+def _one_way_problems(cuts: set[Link], names: Sequence[str]) -> list[Problem]:
+    """Describe the nodes that can send to a peer but cannot receive from it."""
+    one_way = sorted((sender, receiver) for sender, receiver in cuts if (receiver, sender) not in cuts)
+    unheard_by = {}
+    for name in names:
+        unheard_by[name] = tuple(sender for sender, receiver in one_way if receiver == name)
+    return [
+        Problem("network_deaf", tuple(nodes), {"unheard": unheard}) for unheard, nodes in _alike(unheard_by) if unheard
+    ]
 
 
 def _shares_text(loss: float, duplicate: float) -> str:
@@ -117,7 +145,7 @@ def _alike(facts: Mapping[str, _Fact]) -> list[tuple[_Fact, list[str]]]:
 
 
 def _sides(names: Sequence[str], severed: Collection[frozenset[str]]) -> list[list[str]] | None:
-    """The sides of a partition, if cutting exactly between them gives `severed`; None if there are no such sides."""
+    """Return the sides of the partition that cuts exactly the `severed` pairs, or None if there is none."""
     sides: list[list[str]] = []
     for name in names:
         for side in sides:
@@ -126,5 +154,9 @@ def _sides(names: Sequence[str], severed: Collection[frozenset[str]]) -> list[li
                 break
         else:
             sides.append([name])
-    between = {frozenset((a, b)) for s in sides for t in sides if s is not t for a in s for b in t}
-    return sides if len(sides) > 1 and between == set(severed) else None
+    between: set[frozenset[str]] = set()
+    for one_side, other_side in combinations(sides, 2):
+        between.update(frozenset(pair) for pair in product(one_side, other_side))
+    if len(sides) > 1 and between == set(severed):
+        return sides
+    return None

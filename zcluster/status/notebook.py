@@ -31,10 +31,14 @@ class StatusReport(dict[str, Any]):
 
 
 def status_form(status: Status) -> Html:
+    """Render a status: a headline, a table of the nodes, the problems and their fixes."""
     engine = status.engine
-    leads = f"{status.leader} leads" if status.leader else f"no {words.leader_word(engine)}"
     if status.state == "stopped":
         leads = f"{len(status.nodes)} nodes"
+    elif status.leader:
+        leads = f"{status.leader} leads"
+    else:
+        leads = f"no {words.leader_word(engine)}"
     term = words.term_phrase(engine, status.term)
     title = tag("b", status.cluster), f" {status.state.replace('_', ' ')} · {leads} · {engine}, {term}"
     parts = [tag("div", mark(status.state), *title)]
@@ -48,16 +52,19 @@ def status_form(status: Status) -> Html:
 
 
 def _node_row(node: NodeStatus, engine: str) -> list[str]:
+    """Return a node's cells, in the order of `_HEAD`."""
+    role = words.role_word(engine, node.role)
+    if node.down is not None:
+        role = node.down.text or "down"
+    lag = "-"
+    if node.lag is not None and node.role != "leader":
+        lag = f"{node.lag:,}"
+    cells = [node.name, role, words.term_text(engine, node.term), lag]
     usage = node.usage
-    return [
-        node.name,
-        words.role_word(engine, node.role) if node.down is None else node.down.text or "down",
-        words.term_text(engine, node.term),
-        "-" if node.lag is None or node.role == "leader" else f"{node.lag:,}",
-        f"{usage.cpu_percent:.0f}%" if usage else "-",
-        f"{usage.rss_bytes / (1 << 20):.0f} MB" if usage else "-",
-        age_text(usage.uptime_seconds) if usage else "-",
-    ]
+    if not usage:
+        return [*cells, "-", "-", "-"]
+    megabytes = usage.rss_bytes / (1 << 20)
+    return [*cells, f"{usage.cpu_percent:.0f}%", f"{megabytes:.0f} MB", age_text(usage.uptime_seconds)]
 
 
 def cluster_form(status: Callable[[], Status], name: str) -> Html:

@@ -49,12 +49,18 @@ def job_functions(queues: Iterable[QueueInfo]) -> list[JobFunction]:
 def _mean(histograms: Sequence[tuple[float, list[int]]]) -> float | None:
     """Return the mean duration over histograms, each given as its total seconds and its counts."""
     count = sum(sum(counts) for _, counts in histograms)
-    return round(sum(seconds for seconds, _ in histograms) / count, 6) if count else None
+    if not count:
+        return None
+    return round(sum(seconds for seconds, _ in histograms) / count, 6)
 
 
 def arguments_text(info: JobInfo | StoredScheduleInfo) -> str:
-    text = ", ".join([*map(repr, info.args), *(f"{name}={value!r}" for name, value in info.kwargs.items())])
-    return text or ("(hidden)" if info.arguments_hidden else "")
+    """Format the arguments of a job or schedule as they would stand in a call."""
+    keywords = [f"{name}={value!r}" for name, value in info.kwargs.items()]
+    text = ", ".join([*map(repr, info.args), *keywords])
+    if not text and info.arguments_hidden:
+        return "(hidden)"
+    return text
 
 
 def job_values(info: JobInfo) -> dict[str, str]:
@@ -67,10 +73,13 @@ def job_values(info: JobInfo) -> dict[str, str]:
         "unique": info.unique,
         "parent": info.parent,
         "steps": ", ".join(info.steps),
-        "unreceived": repr(info.unreceived) if info.unreceived else "",
-        "progress": "" if info.progress is None else repr(info.progress),
-        "result": repr(info.result) if info.state == "done" else "",
     }
+    if info.unreceived:
+        values["unreceived"] = repr(info.unreceived)
+    if info.progress is not None:
+        values["progress"] = repr(info.progress)
+    if info.state == "done":
+        values["result"] = repr(info.result)
     return {label: value for label, value in values.items() if value}
 
 
@@ -81,12 +90,14 @@ def retention_text(stream: StreamInfo) -> str:
     >>> retention_text(StreamInfo("orders", max_age=86_400, max_bytes=1 << 30))
     '1d, 1.0G'
     """
-    limits = [
-        duration_text(stream.max_age) if stream.max_age else "",
-        size_text(stream.max_bytes) if stream.max_bytes else "",
-        "until consumed" if stream.until_consumed else "",
-    ]
-    return ", ".join(filter(None, limits)) or "everything"
+    limits = []
+    if stream.max_age:
+        limits.append(duration_text(stream.max_age))
+    if stream.max_bytes:
+        limits.append(size_text(stream.max_bytes))
+    if stream.until_consumed:
+        limits.append("until consumed")
+    return ", ".join(limits) or "everything"
 
 
 def streams(client: Client, timeout: float) -> list[StreamStatus]:
@@ -95,7 +106,9 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
     from zcluster.streams.groups.admin import all_groups
 
     infos = client.streams(timeout=timeout)
-    groups = run(client.kv, all_groups(infos), time.monotonic() + timeout) if infos else {}
+    if not infos:
+        return []
+    groups = run(client.kv, all_groups(infos), time.monotonic() + timeout)
     return [StreamStatus(info=info, records=info.end - info.first, groups=groups.get(info.name, [])) for info in infos]
 
 
@@ -114,25 +127,34 @@ def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
     from zcluster.system.process import read_usage
 
     now = time.time()
-    described, visible = [], not is_unseen_by(directory, "supervisor")
+    pids_are_visible = not is_unseen_by(directory, "supervisor")  # not from another container
+    described = []
     for record in ActorFiles(directory).read_all():
-        pid, worker = (0, "") if record.state == DEAD else (record.pid, record.worker)
-        if ended or record.state != DEAD:
-            described.append(
-                ActorStatus(
-                    id=record.id,
-                    name=record.name or None,
-                    class_name=record.class_name,
-                    state=record.state,
-                    node=worker.partition(".")[0] or None,
-                    worker=worker or None,
-                    pid=pid or None,
-                    creator_pid=record.creator.pid,
-                    restarts=record.deaths,
-                    restarts_max=record.restarts,
-                    age_seconds=round(max(0.0, now - record.created_at), 1),
-                    rss_bytes=(read_usage(pid)[1] or None) if pid and visible else None,
-                    cause=record.cause or None,
-                )
+        pid = record.pid
+        worker = record.worker
+        if record.state == DEAD:
+            if not ended:
+                continue
+            pid = 0
+            worker = ""
+        rss_bytes = None
+        if pid and pids_are_visible:
+            rss_bytes = read_usage(pid)[1] or None
+        described.append(
+            ActorStatus(
+                id=record.id,
+                name=record.name or None,
+                class_name=record.class_name,
+                state=record.state,
+                node=worker.partition(".")[0] or None,
+                worker=worker or None,
+                pid=pid or None,
+                creator_pid=record.creator.pid,
+                restarts=record.deaths,
+                restarts_max=record.restarts,
+                age_seconds=round(max(0.0, now - record.created_at), 1),
+                rss_bytes=rss_bytes,
+                cause=record.cause or None,
             )
+        )
     return described

@@ -40,7 +40,11 @@ class Reply(msgspec.Struct, kw_only=True):
 
     @classmethod
     def read(cls, sent: Mapping[str, Any]) -> Self:
-        """Check and convert a decoded message. Raises: Conflict."""
+        """Check and convert a decoded message.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+        """
         try:
             return msgspec.convert({**sent, **cls._read_parts(sent), "sent": sent}, cls)
         except msgspec.ValidationError as error:
