@@ -91,7 +91,11 @@ class Control:
         return (identity is not None and system.living(identity) is not None) or bool(self.processes())
 
     def ensure(self, *, owner: str | None = None) -> Process:
-        """Return the supervisor, and start one if processes run without it. Raises: NotRunning, if no process runs."""
+        """Return the supervisor, and start one if processes run without it.
+
+        Raises:
+            NotRunning: If no process runs.
+        """
         fence.check(self.directory)
         guests.require_owner(self.directory, _MANAGE)
         give_up = time.monotonic() + START_TIMEOUT_S
@@ -134,7 +138,8 @@ class Control:
 
         An upgrade in place leaves such a one running. The field decides where an installation has no version.
 
-        Returns: whether the supervisor was replaced.
+        Returns:
+            Whether the supervisor was replaced.
         """
         reply = self.status()
         if field in reply.sent and not is_older(reply.version, installed_version()) and not self._has_other_files():
@@ -165,8 +170,14 @@ class Control:
         Locks admit one command at a time, and keep a supervisor from running while the description changes. So the
         processes match the description, even if another command starts the cluster at the same moment.
 
-        Returns: False, if another command has started it meanwhile. Raises: NotRunning (it has been removed meanwhile),
-            Conflict (a setting that cannot change), InvalidInput, Error.
+        Returns:
+            False if another command has started the cluster meanwhile.
+
+        Raises:
+            NotRunning: The cluster has been removed meanwhile.
+            Conflict: A setting cannot change.
+            InvalidInput: A setting is invalid.
+            Error: The supervisor could not start.
         """
         return self._prepare_stopped(settings_given, lambda: self.start(owner=owner))
 
@@ -212,7 +223,11 @@ class Control:
     def start(self, *, owner: str | None = None, give_up: float | None = None) -> bool:
         """Start a supervisor, or wait for the one that another command is starting.
 
-        Returns: whether this call started it. Raises: Error.
+        Returns:
+            Whether this call started it.
+
+        Raises:
+            Error: The supervisor could not start.
         """
         guests.require_owner(self.directory, "start it")
         began = time.monotonic()
@@ -227,7 +242,10 @@ class Control:
     def _is_started(self, began: float, give_up: float) -> bool:
         """Return whether the supervisor that holds the lock is ready. If not, pause before the caller's next attempt.
 
-        That supervisor may be starting or exiting, and no event tells which. Raises: Conflict, after `give_up`.
+        That supervisor may be starting or exiting, and no event tells which.
+
+        Raises:
+            Conflict: Raised after `give_up`.
         """
         found = self.supervisor()
         if found is None and time.monotonic() - began > RUN_FILE_S:
@@ -254,7 +272,11 @@ class Control:
             timeout: seconds; restarts with each progress message from the supervisor. Requests that wait get
                 their own limit in `arguments`.
             progress: called with a description of the current step.
-        Raises: NotRunning, Timeout, and the supervisor's errors.
+
+        Raises:
+            NotRunning: The supervisor is not running.
+            Timeout: No response came in time.
+            Error: The supervisor has refused the request; its error is raised again here.
         """
         if verb == "status" and guests.is_guest(self.directory):
             return self._status_for_guest(timeout)
@@ -292,11 +314,22 @@ class Control:
                 )
 
     def status(self) -> SupervisorReply:
-        """Ask the supervisor for its processes. Raises: NotRunning, Timeout."""
+        """Ask the supervisor for its processes.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+            Timeout: The time limit has passed.
+        """
         return SupervisorReply.read(self.call("status"))
 
     def _status_for_guest(self, timeout: float) -> dict[str, Any]:
-        """Ask for the status without starting or replacing a supervisor. Raises: NotRunning, NoPermission, Timeout."""
+        """Ask for the status without starting or replacing a supervisor.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+            NoPermission: This process has no access to the cluster.
+            Timeout: The time limit has passed.
+        """
         spec, give_up = load_spec(self.directory), time.monotonic() + timeout
         while time.monotonic() < give_up:
             if not self.running():
@@ -362,7 +395,11 @@ class Control:
             context.term()
 
     def down(self, timeout: float) -> bool:
-        """Stop all processes, and wait until the supervisor has exited too. Returns: whether any was running."""
+        """Stop all processes, and wait until the supervisor has exited too.
+
+        Returns:
+            Whether any was running.
+        """
         give_up = time.monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
         try:
             supervisor = self.ensure()
@@ -407,7 +444,13 @@ class Replies(NamedTuple):
 
 
 class Access(metaclass=HidesInternals):
-    """Read access to the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
+    """Read access to the cluster in `directory`.
+
+    Raises:
+        NotRunning: There is none.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        InvalidInput: The input is invalid.
+    """
 
     _INTERNAL: tuple[str, ...] = (
         "answering",
@@ -474,7 +517,12 @@ class Access(metaclass=HidesInternals):
         return still
 
     def require_answering(self, node: str, what: str) -> None:
-        """Check that a node can do `what`, a verb phrase. Raises: InvalidInput (no node), Conflict (down or paused)."""
+        """Check that a node can do `what`, a verb phrase.
+
+        Raises:
+            InvalidInput: No node.
+            Conflict: Down or paused.
+        """
         self.spec.replica_id(node)
         state = self.conditions().get(node, "down")
         if state != "up":
@@ -502,12 +550,20 @@ class Access(metaclass=HidesInternals):
         return Replies.read(ask_status(self.spec, names, timeout_s=ANSWER_S, still=self.control.survivors()))
 
     def leader_name(self) -> str | None:
-        """Ask for the running node that leads in the highest term. Returns: its name, or None if there is none."""
+        """Ask for the running node that leads in the highest term.
+
+        Returns:
+            Its name, or None if there is none.
+        """
         name, _ = find_leader(self.spec, self.ask_status(self.answering()).nodes)
         return name if name is not None and self.identity(name) is not None else None
 
     def wait_leader_name(self, timeout: float) -> str:
-        """Wait until there is a leader, and return its name. Raises: Timeout."""
+        """Wait until there is a leader, and return its name.
+
+        Raises:
+            Timeout: The time limit has passed.
+        """
         give_up = time.monotonic() + timeout
         if (leader := self.leader_name()) is not None:
             return leader
@@ -527,7 +583,11 @@ class Access(metaclass=HidesInternals):
                     return leader
 
     def wait_node(self, node: str, timeout: float) -> None:
-        """Wait until the node answers. Raises: Timeout."""
+        """Wait until the node answers.
+
+        Raises:
+            Timeout: The time limit has passed.
+        """
         give_up = time.monotonic() + timeout
         with listening(self.spec, [node]) as connections:
             while not connections.announced:

@@ -52,7 +52,11 @@ class AppInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def describe_apps(cluster: Cluster) -> list[AppInfo]:
-    """Describe the deployed modules, in the order of their names. Raises: InvalidInput, if their record is unusable."""
+    """Describe the deployed modules, in the order of their names.
+
+    Raises:
+        InvalidInput: If their record is unusable.
+    """
     inactive = deployments.read_inactive(cluster.directory)
     if not inactive:
         described = _describe_active(cluster, deployments.read(cluster.directory))

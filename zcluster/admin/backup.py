@@ -86,7 +86,12 @@ def backup(
 
 
 def _check_free(target: Path, *, force: bool) -> None:
-    """Check that a backup may be written at this path. Raises: InvalidInput, Conflict."""
+    """Check that a backup may be written at this path.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        Conflict: The request conflicts with the current state.
+    """
     backup_file.remove_leftovers(PosixDisk(), target)
     if target.is_dir():
         raise InvalidInput(f"{target} is a directory; name a file")
@@ -102,13 +107,22 @@ def _send(stream: BinaryIO, data: bytes) -> None:
 
 
 def read_barrier(access: Access, give_up: float) -> Index:
-    """Return an index at or after every write that was acknowledged before the call. Raises: NoQuorum, Timeout."""
+    """Return an index at or after every write that was acknowledged before the call.
+
+    Raises:
+        NoQuorum: No majority of the nodes is reachable.
+        Timeout: The time limit has passed.
+    """
     consequence = "a backup might lack acknowledged writes"
     return int(ask_leader(access, wire.READ, BARRIER, give_up, consequence=consequence)[0][0])
 
 
 def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up: float) -> str:
-    """Have one node write a checkpoint that covers an index. Returns: the node's name."""
+    """Have one node write a checkpoint that covers an index.
+
+    Returns:
+        The node's name.
+    """
     still = access.still_answering()
     if node is not None:
         candidates = [node]

@@ -54,7 +54,10 @@ class Cluster(Access):
     Methods that take a `selector` accept a node ("n1"), "leader", "followers", "random", "all", a worker ("n1.w1"),
     "router", "jobs" (the deployed job runners), or a comma-separated list of these.
 
-    Raises: NotRunning (there is no such cluster), FormatTooNew, InvalidInput.
+    Raises:
+        NotRunning: There is no such cluster.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        InvalidInput: The input is invalid.
     """
 
     _INTERNAL: tuple[str, ...] = ("describe", "resolve", "wait_restarted")
@@ -100,7 +103,11 @@ class Cluster(Access):
         return self.nodes[name] if name is not None else None
 
     def wait_leader(self, timeout: float = 30.0) -> Node:
-        """Wait until there is a leader, and return it. Raises: Timeout (a TimeoutError)."""
+        """Wait until there is a leader, and return it.
+
+        Raises:
+            Timeout: A TimeoutError.
+        """
         return self.nodes[self.wait_leader_name(timeout)]
 
     def status(self) -> dict[str, Any]:
@@ -118,7 +125,9 @@ class Cluster(Access):
 
         Args:
             every: seconds between refreshes.
-        Raises: NotSupported (not in a notebook).
+
+        Raises:
+            NotSupported: Not in a notebook.
         """
         from zcluster.status.notebook import status_form
         from zcluster.text.notebook import Live
@@ -136,8 +145,11 @@ class Cluster(Access):
 
         Args:
             chooser: picks the node for `random`; pass a seeded one for repeatable runs.
-        Raises: InvalidInput, NoQuorum (`leader` or `followers` without a leader), NotRunning (`random` or `followers`
-            without a running candidate).
+
+        Raises:
+            InvalidInput: The input is invalid.
+            NoQuorum: `leader` or `followers` without a leader.
+            NotRunning: `random` or `followers` without a running candidate.
         """
         return resolve(self, selector, chooser=chooser)
 
@@ -147,7 +159,10 @@ class Cluster(Access):
 
         A node may be removed between resolving the selector and sending the request, and may even be back before the
         retry.
-        Raises: InvalidInput, and the errors of `resolve` and of the request.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Exception: The errors of `resolve` and of the request.
         """
         refusals = 0
         while True:
@@ -190,7 +205,11 @@ class Cluster(Access):
             bridge: nodes that stay connected to all sides.
             direction: with two sides, cut only the messages that the first side sends ("out") or receives ("in").
             seconds: heal automatically after this time; None: only `heal` does. A restarted node is fully connected.
-        Raises: InvalidInput, Conflict, Degraded.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The request conflicts with the current state.
+            Degraded: Some of the cluster's processes are unavailable.
         """
         self._network.check_peers()
         names = self._node_names(bridge)
@@ -224,7 +243,11 @@ class Cluster(Access):
         return self._network.flaky(self._node_names(selector), loss, duplicate, seconds)
 
     def heal(self) -> dict[str, Any]:
-        """End all network faults. Raises: Degraded (a paused node cannot be reached; the others are healed)."""
+        """End all network faults.
+
+        Raises:
+            Degraded: A paused node cannot be reached; the others are healed.
+        """
         return self._network.heal()
 
     @property
@@ -232,7 +255,11 @@ class Cluster(Access):
         return NetworkFaults(self.spec, self.replicas)
 
     def _node_names(self, selector: str | Iterable[str]) -> list[str]:
-        """Resolve a selector that may match only nodes. Raises: InvalidInput."""
+        """Resolve a selector that may match only nodes.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         parts = [selector] if isinstance(selector, str) else [str(getattr(part, "name", part)) for part in selector]
         names = list(dict.fromkeys(name for part in parts for name in self.resolve(part)))
         for name in names:
@@ -263,8 +290,12 @@ class Cluster(Access):
         Args:
             timeout: seconds for each node's clean stop.
             progress: called twice per node: with (name, None) before, and with (name, seconds taken) after.
-        Returns: the names of the restarted nodes.
-        Raises: Timeout, if a node does not come back; the remaining nodes are left running.
+
+        Returns:
+            The names of the restarted nodes.
+
+        Raises:
+            Timeout: If a node does not come back; the remaining nodes are left running.
         """
         names = []
         selected = self.resolve(selector)
@@ -321,7 +352,12 @@ class Cluster(Access):
         return identity is not None and is_older(identity.version, installed_version())
 
     def wait_restarted(self, node: str) -> None:
-        """Wait until the node responds. Raises: Timeout; immediately, with the reason, if the node refuses to start."""
+        """Wait until the node responds.
+
+        Raises:
+            Timeout: The node does not respond in time. It is raised at once, with the reason, if the node refuses to
+                start.
+        """
         give_up = time.monotonic() + RESTART_S
         see = f"See: {config.command(self.directory)} logs {node}"
         while time.monotonic() < give_up:
@@ -355,11 +391,18 @@ class Cluster(Access):
             timeout: seconds; None: 60, plus the time that running tasks need.
             progress: called with a description of the current step.
             on_steps: called with the same information as `zcluster.status.ChangeStep` records.
-        Returns: a dict with `nodes` (names), `workers` (per node), `changed`, and `absent` (nodes that are kept down
-            and join once started).
-        Raises: InvalidInput, NoQuorum (nothing was changed), Conflict (another change is running), Timeout (the message
-            says whether the change continues), Degraded (a new node or worker cannot start), NotSupported (an older
-            zcluster still runs the cluster).
+
+        Returns:
+            A dict with `nodes` (names), `workers` (per node), `changed`, and `absent` (nodes that are kept down and
+                join once started).
+
+        Raises:
+            InvalidInput: The input is invalid.
+            NoQuorum: Nothing was changed.
+            Conflict: Another change is running.
+            Timeout: The message says whether the change continues.
+            Degraded: A new node or worker cannot start.
+            NotSupported: An older zcluster still runs the cluster.
         """
         counts: dict[str, Any] = {
             k: count for k, count in (("nodes", nodes), ("workers", workers)) if count is not None
@@ -392,14 +435,22 @@ class Cluster(Access):
         self.control.call("wipe", timeout=timeout + 10, progress=heard, node=node, timeout_s=timeout)
 
     def down(self, timeout: float = 10.0, *, purge: bool = False) -> bool:
-        """Stop all processes; with `purge`, also remove the cluster and its data. Returns: whether any was running."""
+        """Stop all processes; with `purge`, also remove the cluster and its data.
+
+        Returns:
+            Whether any was running.
+        """
         ran = self.control.down(timeout)
         if purge:
             run_files.remove_traces(self.directory, self.spec.socket_directory, everything=True)
         return ran
 
     def checkpoint(self, timeout: float = 30.0) -> dict[str, int]:
-        """Write a checkpoint on every responding replica. Returns: the checkpoint's index for each node."""
+        """Write a checkpoint on every responding replica.
+
+        Returns:
+            The checkpoint's index for each node.
+        """
         answers = ask(self.spec, self.answering(), wire.CHECKPOINT, timeout_s=timeout)
         done = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
         if not done:
@@ -417,8 +468,16 @@ class Cluster(Access):
         Args:
             node: the node whose checkpoint is copied; by default a follower.
             force: replace an existing file.
-        Returns: the backup's manifest.
-        Raises: Conflict (the file exists), NoQuorum, Timeout, InvalidInput, StorageError.
+
+        Returns:
+            The backup's manifest.
+
+        Raises:
+            Conflict: The file exists.
+            NoQuorum: No majority of the nodes is reachable.
+            Timeout: The time limit has passed.
+            InvalidInput: The input is invalid.
+            StorageError: Stored data cannot be read or written.
         """
         from zcluster.admin.backup import backup
 
@@ -427,17 +486,23 @@ class Cluster(Access):
     def transfer(self, selector: str, timeout: float = 10.0) -> Node:
         """Transfer the leadership to a node, and return that node once it leads.
 
-        Raises: InvalidInput, Conflict (the node cannot lead), Timeout.
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The node cannot lead.
+            Timeout: The time limit has passed.
         """
         return self.nodes[transfer(self, selector, timeout)]
 
     def verify(self, timeout: float = 30.0) -> dict[str, Any]:
         """Compare the states of all replicas at the same log index, without downtime.
 
-        Returns: a dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the
-            nodes that could not be compared). Each node also reads its stream segments and repairs damaged ones:
-            `files` has the counts by node, and `intact` is false if one could not be repaired.
-        Raises: NoQuorum.
+        Returns:
+            A dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the nodes
+                that could not be compared). Each node also reads its stream segments and repairs damaged ones: `files`
+                has the counts by node, and `intact` is false if one could not be repaired.
+
+        Raises:
+            NoQuorum: No majority of the nodes is reachable.
         """
         from zcluster.admin.inspect import verify
 
@@ -456,7 +521,9 @@ class Cluster(Access):
     def wait(self, for_: str, timeout: float = 30.0) -> None:
         """Wait until there is a "leader", the cluster is "healthy", or the named node responds.
 
-        Raises: Timeout, Degraded.
+        Raises:
+            Timeout: The time limit has passed.
+            Degraded: Some of the cluster's processes are unavailable.
         """
         if for_ in selectors.LEADERS:
             self.wait_leader(timeout)
@@ -477,7 +544,10 @@ class Cluster(Access):
             progress: called once for each of the stages "nodes", "leader" and "workers", with a dict of the facts known
                 by then. Its `seconds` is the time since the previous stage.
             check_data: if False, wait only for the processes, and accept a cluster whose data is lost or refused.
-        Raises: Timeout; Degraded as soon as it is certain that the cluster will not recover by itself.
+
+        Raises:
+            Timeout: The time limit has passed.
+            Degraded: Raised as soon as it is certain that the cluster will not recover by itself.
         """
         status: Json = plain(wait_healthy(self, timeout, progress, check_data=check_data))
         return status
@@ -541,7 +611,11 @@ class Node:
 
     @property
     def replica_id(self) -> int:
-        """The id of the node's replica, which changes with `wipe`. Raises: InvalidInput (the node was removed)."""
+        """The id of the node's replica, which changes with `wipe`.
+
+        Raises:
+            InvalidInput: The node was removed.
+        """
         return self._cluster.spec.replica_id(self.name)
 
     @property
@@ -589,7 +663,10 @@ class Node:
         replica has the same name and a new replica id. Once started, it copies the state from the other nodes and then
         votes.
 
-        Raises: Conflict (the node or another change is running), NoQuorum, Timeout.
+        Raises:
+            Conflict: The node or another change is running.
+            NoQuorum: No majority of the nodes is reachable.
+            Timeout: The time limit has passed.
         """
         self._cluster.wipe(self.name, timeout=timeout)
 

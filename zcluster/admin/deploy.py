@@ -48,6 +48,8 @@ def deploy(
 ) -> dict[str, Any]:
     """Have the supervisor keep a job runner alive for a module, in place of the one that the module has.
 
+    An error leaves the previous deployment in place.
+
     Args:
         source: a module's name, or the path of a .py file.
         env_file: variables to add to the supervisor's environment; read at each start of the job runner.
@@ -58,9 +60,17 @@ def deploy(
         directory: the module's working directory, from which it is imported; by default the current one.
         paths: further entries of the import path. Those of PYTHONPATH follow them.
         python: the executable that runs the module; by default this one.
-    Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
-        replaces), `warnings` and `serving` (whether it has taken over; without a majority that happens later).
-    Raises: InvalidInput (it cannot start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
+
+    Returns:
+        The new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it replaces),
+        `warnings` and `serving` (whether it has taken over; without a majority that happens later).
+
+    Raises:
+        InvalidInput: The module cannot start.
+        Timeout: It did not start in time.
+        Conflict: The deploy conflicts with another one.
+        NotSupported: The running cluster does not support this deploy.
+        NotRunning: The cluster is not running.
     """
     if env_file is not None:
         read_env_file(env_file)
@@ -86,7 +96,11 @@ def deploy(
 
 
 def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
-    """Return the active or inactive deployment of a module, which is given as for `deploy`. Raises: InvalidInput."""
+    """Return the active or inactive deployment of a module, which is given as for `deploy`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     module, _ = locate_module(source)
     return next((each for each in deployments.read_all(cluster.directory) if each.module == module), None)
 
@@ -117,8 +131,14 @@ def unshared_variables(cluster: Cluster) -> list[str]:
 def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
     """Retire the job runners of these modules, or all. Running jobs finish, and waiting jobs stay in the store.
 
-    This also works while the cluster is stopped. Returns: the modules that were undeployed.
-    Raises: InvalidInput (a module is not deployed), Conflict.
+    This also works while the cluster is stopped.
+
+    Returns:
+        The modules that were undeployed.
+
+    Raises:
+        InvalidInput: A module is not deployed.
+        Conflict: The request conflicts with the current state.
     """
     guests.require_owner(cluster.directory, "undeploy a module")
     modules = [locate_module(module)[0] for module in modules]
@@ -145,7 +165,11 @@ def _undeploy_stopped(directory: Path, modules: Sequence[str]) -> list[str]:
 
 
 def _require_current_release(cluster: Cluster) -> None:
-    """Check that the workers can run jobs, and replace a supervisor that cannot deploy. Raises: NotSupported."""
+    """Check that the workers can run jobs, and replace a supervisor that cannot deploy.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     answers = cluster.ask_status(cluster.answering()).nodes
     old = [name for name, answer in answers.items() if answer.cluster_version_known < JOBS_VERSION]
     if old:

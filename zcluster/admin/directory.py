@@ -53,7 +53,11 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
     Args:
         directory: default: `<home>/<name>`. May exist if it is empty.
         ephemeral: it is removed when its cluster ends.
-    Raises: Conflict (there is a cluster already, or foreign files), InvalidInput, PathTooLong.
+
+    Raises:
+        Conflict: There is a cluster already, or foreign files.
+        InvalidInput: The input is invalid.
+        PathTooLong: A socket path is too long for the operating system.
     """
     system.require_platform()
     config.check_name(name)
@@ -117,7 +121,12 @@ def _remove_empty_sockets(directory: Path) -> None:
 
 
 def remove_unfinished(directory: Path) -> None:
-    """Remove the files of an interrupted creation. Raises: Conflict (there are other files), StorageError."""
+    """Remove the files of an interrupted creation.
+
+    Raises:
+        Conflict: There are other files.
+        StorageError: Stored data cannot be read or written.
+    """
     foreign = sorted(set(os.listdir(directory)) - {run_files.CREATION_LOCK, "cluster.tmp", "lock", *_PARTS})
     remnant = (directory / run_files.REMNANT).exists()
     if not remnant and (foreign or ((directory / "data").is_dir() and os.listdir(directory / "data"))):
@@ -165,7 +174,11 @@ def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> Clus
 
 
 def _sync_parents(path: Path) -> None:
-    """Make a new directory's name durable, and those of its parents, which may be as new. Raises: OSError."""
+    """Make a new directory's name durable, and those of its parents, which may be as new.
+
+    Raises:
+        OSError: A system call failed.
+    """
     path = path.resolve()
     device = path.stat().st_dev
     for parent in path.parents:
@@ -185,7 +198,11 @@ def _make_keys(path: Path) -> None:
 
 
 def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Return the given settings that differ from the cluster's: name -> (current, given). Raises: InvalidInput."""
+    """Return the given settings that differ from the cluster's: name -> (current, given).
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     make_settings(**{**msgspec.structs.asdict(settings), **given})
     if given.get("accept_quorum"):
         config.check_accept_quorum(msgspec.structs.replace(settings, **given))
@@ -261,10 +278,13 @@ def balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...
 
 
 def check_balance(given: Mapping[str, Any], spec: ClusterSpec | None = None) -> None:
-    """Check that a user's policy among the given settings can be imported. Raises: InvalidInput.
+    """Check that a user's policy among the given settings can be imported.
 
     Args:
         spec: the cluster that is to use it, if it exists already.
+
+    Raises:
+        InvalidInput: The input is invalid.
     """
     if "balance" in given and make_settings(balance=given["balance"]).balance not in config.BALANCERS:
         from zcluster.tasks.balancing import check_policy
@@ -276,7 +296,11 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
     """Make a stopped cluster ready to start, with new values of the changeable settings if any were given.
 
     Nodes that were killed or stopped in the previous run will start again, however that run ended.
-    Needs the locks that `Control.start_stopped` takes. Raises: Conflict (a setting that cannot change), InvalidInput.
+    Needs the locks that `Control.start_stopped` takes.
+
+    Raises:
+        Conflict: A setting that cannot change.
+        InvalidInput: The input is invalid.
     """
     different = differences(spec.settings, given)
     if not set(different) <= CHANGEABLE:
@@ -316,7 +340,11 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
 
 
 def _set_group(directory: Path, group: str) -> None:
-    """Admit a group to a stopped cluster, or with "" only its owner. Raises: OSError."""
+    """Admit a group to a stopped cluster, or with "" only its owner.
+
+    Raises:
+        OSError: A system call failed.
+    """
     permissions.set_access(directory, group, permissions.GROUP_READS)
     permissions.set_access(directory / "keys", group, permissions.GROUP_READS)
     permissions.set_access(directory / "run", group, permissions.GROUP_WRITES)
@@ -330,7 +358,8 @@ def _set_group(directory: Path, group: str) -> None:
 def staging_directory(parent: Path) -> Iterator[Path]:
     """Provide a private directory on the same file system. If this process is killed, a later command removes it.
 
-    Raises: InvalidInput (it cannot be made).
+    Raises:
+        InvalidInput: It cannot be made.
     """
     if parent == config.home():
         guests.refuse_sudo(parent)
@@ -372,7 +401,11 @@ def _is_abandoned(staging: Path) -> bool:
 
 
 def _bring_out(staging: Path) -> bool:
-    """Move a replaced cluster out of a staging directory, to its recorded name. Returns: whether it is safe there."""
+    """Move a replaced cluster out of a staging directory, to its recorded name.
+
+    Returns:
+        Whether it is safe there.
+    """
     try:
         note = msgspec.json.decode((staging / ASIDE).read_bytes(), type=Aside)
         if load_spec(staging / MADE).cluster_id == note.cluster_id:

@@ -45,7 +45,9 @@ def links_of_partition(
         nodes: all nodes; those on no side form one of their own.
         bridge: connected to all nodes.
         direction: of two sides, cut only the first one's outgoing or incoming links.
-    Raises: InvalidInput.
+
+    Raises:
+        InvalidInput: The input is invalid.
 
     >>> sorted(links_of_partition(["n1", "n2", "n3"], [["n1"], ["n2", "n3"]], direction="out"))
     [('n1', 'n2'), ('n1', 'n3')]
@@ -111,9 +113,14 @@ class NetworkFaults:
     def cut(self, links: Collection[Link], seconds: float | None = None) -> dict[str, Any]:
         """Cut these links instead of all that were cut before.
 
-        Returns: {"cuts", "untold", "down", "seconds"}: the links cut; paused nodes, whose peers alone keep the cut;
-            nodes that are down and start with a whole network.
-        Raises: Conflict (no link would be cut, or both ends of one are paused), InvalidInput, Degraded.
+        Returns:
+            {"cuts", "untold", "down", "seconds"}: the links cut; paused nodes, whose peers alone keep the cut; nodes
+                that are down and start with a whole network.
+
+        Raises:
+            Conflict: No link would be cut, or both ends of one are paused.
+            InvalidInput: The input is invalid.
+            Degraded: Some of the cluster's processes are unavailable.
         """
         self.check_peers()
         until = _until(seconds)
@@ -171,7 +178,11 @@ class NetworkFaults:
         return {"nodes": list(names), "loss": loss, "duplicate": duplicate, "seconds": seconds}
 
     def heal(self) -> dict[str, Any]:
-        """End all faults of the network. Raises: Degraded, when a node could not be told; the others are healed."""
+        """End all faults of the network.
+
+        Raises:
+            Degraded: Raised when a node could not be told; the others are healed.
+        """
         seen = self._look()
         up = [n for n in self.names if seen[n].condition == "up"]
         silent = self._tell(dict.fromkeys(up, Order(KINDS)))
@@ -192,7 +203,7 @@ class NetworkFaults:
         events.record(self._spec.path, event, nodes[0] if len(nodes) == 1 else None, **facts)
 
     def check_peers(self) -> None:
-        """Raises: InvalidInput, if there is no network to break."""
+        """Raise `InvalidInput` if the cluster has only one node, and so no network to break."""
         if len(self.names) < 2:
             raise InvalidInput(
                 f"cluster {self._spec.name!r} has one node, so there is no network between replicas; use kill or pause"
@@ -211,7 +222,12 @@ class NetworkFaults:
         return kind(f"{what}: {text(why, self._command)}").because(why)
 
     def _tell_each(self, names: Sequence[str], order: Order) -> None:
-        """Give an order that no peer enforces, so every named node must answer. Raises: Conflict, Timeout."""
+        """Give an order that no peer enforces, so every named node must answer.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+            Timeout: The time limit has passed.
+        """
         self.check_peers()
         if not names:
             raise InvalidInput("no node was given")
@@ -225,7 +241,14 @@ class NetworkFaults:
             raise self._refusal(Timeout, f"no answer within {duration_text(ANSWER_S)}", why)
 
     def _tell(self, orders: Mapping[str, Order]) -> list[str]:
-        """Send the orders. Returns: the nodes that did not answer. Raises: InvalidInput, if a node refuses."""
+        """Send the orders.
+
+        Returns:
+            The nodes that did not answer.
+
+        Raises:
+            InvalidInput: If a node refuses.
+        """
         bodies = {name: wire.encode(order) for name, order in orders.items()}
         answers = ask(self._spec, bodies, wire.FAULTS, bodies, timeout_s=ANSWER_S)
         for name, (kind, body) in answers.items():

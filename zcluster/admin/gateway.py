@@ -18,7 +18,7 @@ LOOK_S: Final = 0.05
 
 
 def start_gateway(control: Control) -> None:
-    """Have the gateway try at once, even if it has failed before, and wait for it. Raises: as `wait_gateway`."""
+    """Have the gateway try at once, even if it has failed before, and wait for it with `wait_gateway`."""
     control.call("start", targets=[GATEWAY])
     wait_gateway(control)
 

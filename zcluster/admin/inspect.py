@@ -61,17 +61,29 @@ def _silent(done: int, size: int) -> None:
 
 
 def inspect(access: Access, name: str, progress: Progress = _silent) -> Inspection:
-    """Describe one node from its status and its files. Raises: InvalidInput (no such node), NotRunning."""
+    """Describe one node from its status and its files.
+
+    Raises:
+        InvalidInput: No such node.
+        NotRunning: The cluster does not exist or is not running.
+    """
     spec = access.spec
     replica_id = spec.replica_id(name)
     status = look(access, measured=True)
     node = next(node for node in status.nodes if node.name == name)
-    reply, directory = node.reply, spec.data_directory(name)
+    reply = node.reply
+    directory = spec.data_directory(name)
     data, hard_state = read_files(directory, spec.cluster_id, whole=node.state == "down", progress=progress)
     if reply is not None and node.state == "up":
         data.files = reply.files or data.files
-        data.log.first_index, data.log.last_index = reply.first_index, reply.last_index
-    members, followers = _describe_members(spec, replica_id, reply) if reply is not None else (Members([], []), [])
+        data.log.first_index = reply.first_index
+        data.log.last_index = reply.last_index
+    members = Members([], [])
+    followers: list[Follower] = []
+    leader_name = status.leader
+    if reply is not None:
+        members, followers = _describe_members(spec, replica_id, reply)
+        leader_name = reply.leader_name or status.leader
     inspection = Inspection(
         node=node,
         members=members,
@@ -79,7 +91,7 @@ def inspect(access: Access, name: str, progress: Progress = _silent) -> Inspecti
         followers=followers,
         data=data,
         workers=[worker for worker in status.workers if worker.node == name],
-        leader_name=(reply.leader_name if reply is not None else None) or status.leader,
+        leader_name=leader_name,
         engine=status.engine,
         durability=status.durability,
         directory=str(directory),
@@ -113,7 +125,8 @@ def read_files(
         whole: also read the log, the checkpoints and their files from end to end; only while the node is down.
         progress: called while those files are read.
     """
-    data, hard_state = DataFiles(log=LogFiles(bytes=report.directory_bytes(str(directory / WAL)))), None
+    data = DataFiles(log=LogFiles(bytes=report.directory_bytes(str(directory / WAL))))
+    hard_state = None
     if not (directory / "identity.json").exists():
         data.unreadable.append(f"there is no data in {directory}")
         return data, None
@@ -122,7 +135,10 @@ def read_files(
         _read_checkpoints(directory / CHECKPOINTS, cluster_id, data, whole)
     with _noting_errors(data):
         data.set_aside += _set_aside(directory / WAL)
-        hard_state = (_read_log if whole else _read_vote)(directory / WAL, cluster_id, data)
+        if whole:
+            hard_state = _read_log(directory / WAL, cluster_id, data)
+        else:
+            hard_state = _read_vote(directory / WAL, cluster_id, data)
     with _noting_errors(data):
         _read_owned_files(directory, data, whole, progress)
     return data, hard_state
@@ -130,6 +146,7 @@ def read_files(
 
 @contextmanager
 def _noting_errors(data: DataFiles) -> Iterator[None]:
+    """Add an error of the block to `data.unreadable` instead of raising it."""
     try:
         yield
     except FileNotFoundError as error:
@@ -139,6 +156,7 @@ def _noting_errors(data: DataFiles) -> Iterator[None]:
 
 
 def _set_aside(directory: Path) -> list[str]:
+    """Return the names of the files that recovery has renamed because they are damaged."""
     return sorted(name for name in os.listdir(directory) if name.endswith(SET_ASIDE))
 
 
@@ -156,15 +174,17 @@ def _read_owned_files(directory: Path, data: DataFiles, whole: bool, progress: P
     newest = next(info for info in list_checkpoints(disk, directory / CHECKPOINTS) if info.index == intact[0])
     with CheckpointReader(disk, newest.path) as checkpoint:
         named = checkpoint.files
-    problems, done, size_bytes = [], 0, sum(file.size_bytes for file in named)
+    problems = []
+    done_bytes = 0
+    total_bytes = sum(file.size_bytes for file in named)
     for file in named:
         try:
             with owned.open(file) as read_at:
                 read_whole(file, read_at)
         except Error as error:
             problems.append(str(error))
-        done += file.size_bytes
-        progress(done, size_bytes)
+        done_bytes += file.size_bytes
+        progress(done_bytes, total_bytes)
     data.files.damaged = len(problems)
     data.unreadable += problems[:PROBLEMS_MAX]
 
@@ -172,11 +192,14 @@ def _read_owned_files(directory: Path, data: DataFiles, whole: bool, progress: P
 def _read_vote(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
     """Count the log's segments, and read the vote from the small file that holds a copy of it."""
     data.log.segments = sum(parse_segment_name(name) is not None for name in os.listdir(wal))
-    proof = read_watermark(PosixDisk(), wal, cluster_digest(cluster_id))
-    return proof.state if proof is not None else None
+    watermark = read_watermark(PosixDisk(), wal, cluster_digest(cluster_id))
+    if watermark is None:
+        return None
+    return watermark.state
 
 
 def _read_checkpoints(directory: Path, cluster_id: str, data: DataFiles, whole: bool) -> None:
+    """Add each checkpoint file to `data`. If `whole`, also verify its checksums."""
     disk = PosixDisk()
     for info in list_checkpoints(disk, directory):
         sound = None
@@ -192,13 +215,18 @@ def _read_checkpoints(directory: Path, cluster_id: str, data: DataFiles, whole: 
 
 def _read_log(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
     """Read the log as `storage.recover` does, but repair nothing."""
-    disk, digest = PosixDisk(), cluster_digest(cluster_id)
-    segments, proof = read_segments(disk, wal, digest), read_watermark(disk, wal, digest)
+    disk = PosixDisk()
+    digest = cluster_digest(cluster_id)
+    segments = read_segments(disk, wal, digest)
+    watermark = read_watermark(disk, wal, digest)
     data.log.segments = len(segments)
-    if segments and segments[-1].blank and segments[-1].id > (proof.segment_id if proof is not None else 0):
+    last_used_id = 0
+    if watermark is not None:
+        last_used_id = watermark.segment_id
+    if segments and segments[-1].blank and segments[-1].id > last_used_id:
         segments.pop()  # it was never begun
-    covered = max((c.index for c in data.checkpoints if c.sound), default=0)
-    chain = assemble(segments, covered, wal, proof)
+    covered = max((checkpoint.index for checkpoint in data.checkpoints if checkpoint.sound), default=0)
+    chain = assemble(segments, covered, wal, watermark)
     replay = Replay()
     for kept in chain.kept:
         replay.read(disk, kept)
@@ -207,13 +235,14 @@ def _read_log(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
     data.log.clean_stop = replay.clean if chain.kept else None
     if chain.damage is not None:
         data.unreadable.append(str(chain.damage))
-    return newest_state(segments, proof)
+    return newest_state(segments, watermark)
 
 
 def tasks(access: Access, count: int) -> RouterReply:
     """Return the router's status, with each worker's running task and the first `count` queued tasks.
 
-    Raises: Degraded (the router does not answer).
+    Raises:
+        Degraded: The router does not answer.
     """
     return _ask_router(access, ListTasks(count))
 
@@ -221,15 +250,22 @@ def tasks(access: Access, count: int) -> RouterReply:
 def work(access: Access) -> RouterReply:
     """Return the router's status, with each worker's running task and the busiest `functions`.
 
-    An older router does not report `functions`. Raises: Degraded (the router does not answer).
+    An older router does not report `functions`.
+
+    Raises:
+        Degraded: The router does not answer.
     """
     return _ask_router(access, ListTasks(1), GetAccounts())
 
 
 def cancel_task(access: Access, task_id: int) -> Task | None:
-    """Cancel a task, whether it waits or runs. Returns: the task, or None if there is no such task.
+    """Cancel a task, whether it waits or runs.
 
-    Raises: Degraded (the router does not answer).
+    Returns:
+        The task, or None if there is no such task.
+
+    Raises:
+        Degraded: The router does not answer.
     """
     return _ask_router(access, CancelTask(task_id)).cancelled
 
@@ -247,7 +283,9 @@ def revision(access: Access, node: str) -> int | None:
     """Return the number of writes that this node has applied to the data, or None if it does not answer."""
     question = wire.encode([wire.EVENTUAL, 0, [[wire.OP_INDEX]]])
     kind, body = ask(access.spec, [node], wire.READ, question, timeout_s=ANSWER_S).get(node, (0, b""))
-    return int(wire.decode(body)[0][1]) if kind == wire.RESULT else None
+    if kind != wire.RESULT:
+        return None
+    return int(wire.decode(body)[0][1])
 
 
 PAUSE_S: Final = 0.2
@@ -256,7 +294,10 @@ POLL_S: Final = 0.1
 
 
 def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> Verification:
-    """See `Cluster.verify`. Nodes that are down, silent or too far behind are left out, and named."""
+    """Compare the replicas' states, and have each node check its files, for `Cluster.verify`.
+
+    Nodes that are down, silent or too far behind are left out, and named in the result.
+    """
     index, digests = _collect_digests(cluster, timeout)
     odd = odd_ones(digests) if digests else []
     if odd:
@@ -279,13 +320,18 @@ def _check_files(
 ) -> tuple[dict[str, FileCheck], list[str]]:
     """Have each node read its files and repair the damaged ones, until nothing has changed for `timeout` seconds.
 
-    Returns: the result of each node that knows the request, and the nodes that did not finish.
+    Returns:
+        The result of each node that knows the request, and the nodes that did not finish.
     """
-    question, still = wire.encode([secrets.randbits(63)]), cluster.still_answering()
+    question = wire.encode([secrets.randbits(63)])
+    still = cluster.still_answering()
     checks: dict[str, FileCheck] = {}
     unfinished = list(nodes)
     give_up = time.monotonic() + timeout
-    while nodes and (left_s := give_up - time.monotonic()) > 0:
+    while nodes:
+        left_s = give_up - time.monotonic()
+        if left_s <= 0:
+            break
         answers = ask(cluster.spec, nodes, wire.CHECK_FILES, question, timeout_s=left_s, still=still)
         latest = {
             name: FileCheck.read(wire.decode(body)) for name, (kind, body) in answers.items() if kind == wire.RESULT
@@ -321,6 +367,14 @@ def _collect_digests(cluster: Access, timeout: float) -> tuple[Index, dict[str, 
 
 
 def _mark(cluster: Access, give_up: float) -> Index:
-    """Have a mark written. Returns: the index of its entry. Raises: NoQuorum, Timeout."""
+    """Have a mark written.
+
+    Returns:
+        The index of its entry.
+
+    Raises:
+        NoQuorum: No majority of the nodes is reachable.
+        Timeout: The time limit has passed.
+    """
     consequence = "there is no index at which to compare the replicas"
     return int(ask_leader(cluster, wire.WRITE, wire.MARK_FRAME, give_up, consequence=consequence)[0])

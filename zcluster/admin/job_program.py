@@ -80,7 +80,12 @@ def load(
     Args:
         workers, max_jobs, grace_s: see `Fork`.
         logs: show log records, unless the module sets up logging itself.
-    Raises: InvalidInput, WrongType, Conflict, Timeout.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+        Conflict: The request conflicts with the current state.
+        Timeout: The time limit has passed.
     """
     keep()
     sys.path.insert(0, os.getcwd())
@@ -134,6 +139,7 @@ def _import(source: str, logs: bool) -> ModuleType:
 
 
 def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
+    """Return a warning if the import has left threads, connections or files that forks cannot share."""
     names = ", ".join(dict.fromkeys(one for one in unshareable if one != LISTENER))
     names = shorten(names, NAMES_CHARACTERS_MAX)
     if not names:
@@ -156,9 +162,16 @@ def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
 
 
 def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
-    queues, module = set() if contents.code is None else contents.code.queues, contents.module.__name__
-    if unknown := sorted(workers.keys() - queues):
-        known = f"the queues of {module} are {', '.join(sorted(queues))}" if queues else f"{module} has no jobs"
+    """Refuse workers that are reserved for a queue which the module does not have."""
+    module = contents.module.__name__
+    queues: set[str] = set()
+    if contents.code is not None:
+        queues.update(contents.code.queues)
+    unknown = sorted(workers.keys() - queues)
+    if unknown:
+        known = f"{module} has no jobs"
+        if queues:
+            known = f"the queues of {module} are {', '.join(sorted(queues))}"
         raise InvalidInput(
             f"workers are reserved for the queue {unknown[0]!r}, but {known}; "
             f"correct the name, or end the reservation with --workers {unknown[0]}=0"
@@ -167,13 +180,16 @@ def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
 
 def _close_django_connections() -> None:
     """Close the connections that Django opens again by itself."""
-    if (conf := sys.modules.get("django.conf")) is None or not conf.settings.configured:  # Sentry merely imports it
+    conf = sys.modules.get("django.conf")
+    if conf is None or not conf.settings.configured:  # Sentry merely imports it
         return
-    db, cache = sys.modules.get("django.db"), sys.modules.get("django.core.cache")
-    for connection in () if db is None else db.connections.all(initialized_only=True):
-        connection.close()
-        if connection.alias in getattr(connection, "_connection_pools", ()):
-            connection.close_pool()
+    db = sys.modules.get("django.db")
+    cache = sys.modules.get("django.core.cache")
+    if db is not None:
+        for connection in db.connections.all(initialized_only=True):
+            connection.close()
+            if connection.alias in getattr(connection, "_connection_pools", ()):
+                connection.close_pool()
     if cache is not None:
         cache.caches.close_all()
 

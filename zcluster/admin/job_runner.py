@@ -65,7 +65,11 @@ class Signals:
             signal.signal(number, lambda arrived, frame: self._arrived.put(arrived))
 
     def until_end(self, runner: Application) -> Iterator[int]:
-        """Yield each signal until the job runner has ended. Raises: the error that ended it, if any."""
+        """Yield each signal until the job runner has ended.
+
+        Raises:
+            Exception: The error that ended it, if any.
+        """
 
         def wait_for_end() -> None:
             with suppress(BaseException):  # raised again below, in the caller's thread
@@ -78,7 +82,11 @@ class Signals:
 
 
 def use_env_file(path: Path) -> None:
-    """Add a file's variables to this process's environment, replacing those of the same name. Raises: InvalidInput."""
+    """Add a file's variables to this process's environment, replacing those of the same name.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     variables = read_env_file(path)
     os.environ.update(variables)
     time.tzset()

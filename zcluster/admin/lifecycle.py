@@ -55,10 +55,16 @@ def up(
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
             values of `directory.CHANGEABLE`, and a running one those of the gateway.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
+
     Returns:
         The cluster, and what `up --json` prints. Nodes that were killed, stopped or paused run again.
-    Raises: Conflict (other settings), Timeout or Degraded (it keeps running, for inspection), InvalidInput,
-        NotRunning (no cluster at that path).
+
+    Raises:
+        Conflict: The cluster exists with other settings.
+        Timeout: The cluster is not ready in time. It keeps running, for inspection.
+        Degraded: A process cannot start. The cluster keeps running, for inspection.
+        InvalidInput: A setting is invalid.
+        NotRunning: There is no cluster at the given path.
     """
     system.require_platform()
     began = time.monotonic()
@@ -103,7 +109,11 @@ def up(
 
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
-    """Start, resume and reconnect all nodes. Returns: the names of the `started` and the `resumed` processes."""
+    """Start, resume and reconnect all nodes.
+
+    Returns:
+        The names of the `started` and the `resumed` processes.
+    """
     supervisor = cluster.control.status()
     processes, job_runners = supervisor.processes, supervisor.job_runners
     paused_runners = [runner.name for runner in job_runners if runner.paused]
@@ -161,7 +171,13 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
     Args:
         timeout: seconds for a clean stop; then SIGKILL.
         purge: also remove its files.
-    Returns: whether any process ran. Raises: Conflict (`purge`: the directory holds foreign files), StorageError.
+
+    Returns:
+        Whether any process ran.
+
+    Raises:
+        Conflict: `purge`: the directory holds foreign files.
+        StorageError: Stored data cannot be read or written.
     """
     directory = find_directory(name).absolute()
     guests.require_owner(directory, "stop or remove it")
@@ -184,9 +200,12 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
 
 
 def _end_undescribed(directory: Path, timeout: float) -> bool:
-    """Stop a cluster whose description cannot be read. Returns: whether anything ran.
+    """Stop a cluster whose description cannot be read.
 
     Its supervisor has the description in memory, and stops it cleanly on SIGTERM. Remaining processes are killed.
+
+    Returns:
+        Whether anything ran.
     """
     control = Control(directory)
     ran = control.running()

@@ -73,6 +73,8 @@ class OtherSettings(TypedDict, total=False):
 class LocalCluster(Cluster):
     """Start a private cluster, and wait until it is ready. The cluster stops when it is closed or this process exits.
 
+    No process is left running after an error.
+
     Args:
         nodes: number of nodes, 1 to 9.
         workers: number of workers per node.
@@ -87,9 +89,15 @@ class LocalCluster(Cluster):
         restore: a backup file to start from. Settings that are not parameters here then default to those of the
             original cluster.
         settings: any other field of `config.Settings`.
-    Raises: DamagedBackup or FormatTooNew (for `restore`); Conflict (`data_dir` is used by a running cluster, was
-        created with different settings, or is not empty although `restore` is given); InvalidInput, Timeout,
-        Degraded. No process is left running after an error.
+
+    Raises:
+        DamagedBackup: The file in `restore` is not an intact backup.
+        FormatTooNew: A newer zcluster wrote the file in `restore`.
+        Conflict: `data_dir` is used by a running cluster, was created with different settings, or is not empty although
+            `restore` is given.
+        InvalidInput: An argument is invalid.
+        Timeout: The cluster is not ready in time.
+        Degraded: A process cannot start.
     """
 
     def __init__(

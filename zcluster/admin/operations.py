@@ -59,7 +59,10 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
         measured: include the age, processor time and memory of each process.
         complete: include the actors, the jobs, the services, the consumers' lag and the outdated processes.
     """
-    spec, installed = load_spec(access.directory), installed_version() if complete else None
+    spec = load_spec(access.directory)
+    installed = None
+    if complete:
+        installed = installed_version()
     try:
         supervisor = access.control.status()
     except NotRunning:
@@ -67,7 +70,9 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     able = [p.name for p in supervisor.processes if p.kind != "worker" and p.state == "up" and not p.paused]
     replies = access.ask_status(able)
     leader, _ = find_leader(spec, replies.nodes)
-    stored = _read_store(spec, leader, supervisor) if complete and leader is not None else report.NOT_READ
+    stored = report.NOT_READ
+    if complete and leader is not None:
+        stored = _read_store(spec, leader, supervisor)
     status = report.describe(spec, supervisor, replies, stored, installed)
     if measured:
         _measure(access, status)
@@ -83,9 +88,13 @@ def _measure(access: Access, status: Status) -> None:
     is_visible = not guests.is_unseen_by(access.directory, "supervisor")
     processes: list[NodeStatus | ProcessStatus] = [*status.nodes, *status.workers, *status.routers]
     for process in processes:
-        if process.pid is not None and is_visible:
+        if process.pid is None:
+            continue
+        if is_visible:
             process.usage = report.measure(process.pid)
-        elif process.pid is not None and (identity := access.identity(process.name)) is not None:
+            continue
+        identity = access.identity(process.name)
+        if identity is not None:
             process.usage = Usage(uptime_seconds=round(identity.age_seconds, 1))
 
 
@@ -97,7 +106,9 @@ def _read_store(spec: ClusterSpec, leader: str, supervisor: SupervisorReply) -> 
     first_keys = [[wire.OP_LIST, prefix, None, 1] for prefix in (JOBS_PREFIX, SERVICES_PREFIX)]
     request = wire.encode([wire.EVENTUAL, 0, first_keys])
     kind, body = ask(spec, [leader], wire.READ, request, timeout_s=STORE_S).get(leader, (0, b""))
-    match wire.decode(body) if kind == wire.RESULT else None:
+    if kind != wire.RESULT:
+        return report.NOT_READ
+    match wire.decode(body):
         case [[list(job_keys), _], [list(service_keys), _]]:
             has_consumers = any(runner.consumers for runner in supervisor.job_runners)
         case _:
@@ -124,13 +135,19 @@ class Steps:
         self._todo = ["nodes", "leader", "workers"]
 
     def advance(self, connections: Connections) -> bool:
-        """Report the steps that the announcements show. Returns: whether all steps are reached."""
-        spec, announced = self._spec, connections.announced
-        nodes = [n.name for n in spec.nodes]
-        leader, term = max(((ld, t) for ld, t in announced.values() if ld), key=lambda c: c[1], default=(0, 0))
+        """Report the steps that the announcements show.
+
+        Returns:
+            Whether all steps are reached.
+        """
+        spec = self._spec
+        announced = connections.announced
+        nodes = [node.name for node in spec.nodes]
+        claims = [(leader, term) for leader, term in announced.values() if leader]
+        leader, term = max(claims, key=lambda claim: claim[1], default=(0, 0))  # the newest term counts
         name = spec.node_name(leader)
         workers = {worker.name for worker in RouterReply.read(connections.router or {}).workers}
-        wanted = {w for n in nodes for w in spec.worker_names(n)}
+        wanted = _worker_names(spec, nodes)
         reached = {
             "nodes": len(announced) == len(nodes),
             "leader": name is not None and announced.get(name, (0, 0))[0] == leader,
@@ -159,8 +176,19 @@ class Steps:
         self._last = now
 
 
+def _worker_names(spec: ClusterSpec, nodes: list[str]) -> set[str]:
+    names: set[str] = set()
+    for node in nodes:
+        names.update(spec.worker_names(node))
+    return names
+
+
 def check_hopeless(spec: ClusterSpec, status: Status, processes: list[ChildProcess]) -> None:
-    """Raises: Degraded, when a replica refuses to start or a process dies again and again."""
+    """End a wait early if the cluster cannot become healthy by itself.
+
+    Raises:
+        Degraded: A replica refuses to start, or a process keeps crashing.
+    """
     failed = [
         f"{n.name}: {n.failure}"
         for n in status.nodes
@@ -175,7 +203,7 @@ def check_hopeless(spec: ClusterSpec, status: Status, processes: list[ChildProce
 
 
 def _check_crashing(spec: ClusterSpec, processes: list[ChildProcess]) -> None:
-    """Raises: Degraded, if one of the processes dies again and again."""
+    """Raise `Degraded`, with the end of its log, if one of the processes keeps crashing."""
     for process in processes:
         if process.quick_deaths >= GIVE_UP_DEATHS:
             log = spec.path / "logs" / f"{process.name}.log"
@@ -197,9 +225,12 @@ def wait_healthy(
     heard: bool = False,
     check_data: bool = False,
 ) -> Status | None:
-    """See `Cluster.wait_healthy`, and `look` for `measured`.
+    """Wait until the cluster is healthy and return its status, for `Cluster.wait_healthy`.
 
-    With `heard`, return None as soon as the processes have announced that they are ready, without asking for a status.
+    Args:
+        measured: include the age, processor time and memory of each process in the status.
+        heard: return None as soon as the processes have announced that they are ready, without asking for a status.
+        check_data: also wait while data is lost or refused, although all processes run.
     """
     spec = access.spec
     give_up = time.monotonic() + timeout
@@ -209,7 +240,8 @@ def wait_healthy(
         while True:
             connections.pump(max(0.0, min(give_up, look_at) - time.monotonic()))
             now = time.monotonic()
-            if not (seems_ready := steps.advance(connections)) and now < min(look_at, give_up):
+            seems_ready = steps.advance(connections)
+            if not seems_ready and now < min(look_at, give_up):
                 continue
             if seems_ready and heard:
                 return None
@@ -233,19 +265,29 @@ def wait_healthy(
 def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[ChangeStep, ...]], None] | None) -> None:
     """Wait until the router knows all workers, except those that are down or paused on purpose.
 
-    Raises: Timeout, at the monotonic time `give_up`; Degraded, if a worker keeps crashing.
+    Raises:
+        Timeout: Raised at the monotonic time `give_up`.
+        Degraded: If a worker keeps crashing.
     """
     while True:
-        processes, spec = access.control.status().processes, access.spec
+        processes = access.control.status().processes
+        spec = access.spec
         running = [p.name for p in processes if p.kind == "replica" and not (p.down_reason or p.paused)]
-        wanted = {name for node in running for name in spec.worker_names(node)}
-        router = access.ask_status(["router"]).router if wanted else None
-        registered = {worker.pid for worker in router.workers} if router is not None else set()
+        wanted = _worker_names(spec, running)
+        router = None
+        if wanted:
+            router = access.ask_status(["router"]).router
+        registered = set()
+        if router is not None:
+            registered = {worker.pid for worker in router.workers}
         missing = [p for p in processes if p.name in wanted and p.pid not in registered and not p.paused]
         if not missing:
             return
         _check_crashing(spec, missing)
-        step = ChangeStep("silent", tuple(p.name for p in missing) if router else ("router",))
+        if router:
+            step = ChangeStep("silent", tuple(process.name for process in missing))
+        else:
+            step = ChangeStep("silent", ("router",))
         if time.monotonic() >= give_up:
             see = f"See: {config.command(spec.path)} status"
             raise Timeout(f"the workers are not ready yet ({text(step)}); the change continues. {see}")
@@ -294,6 +336,7 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
     Args:
         give_up: the deadline, in `time.monotonic`.
         consequence: completes the error message "no leader has a quorum, so ...".
+
     Raises:
         NoQuorum: the nodes' own answers, or their processes, show that there is no quorum.
         Timeout: the answer is only late.
@@ -321,7 +364,8 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
 def _leaderless(access: Access) -> NoQuorum | Timeout:
     """Build the error for a missing leader. The fix depends on whether nodes are down, paused or cut off."""
     found = look(access, measured=False)
-    status, role = found.summary, access.spec.leader_word
+    status = found.summary
+    role = access.spec.leader_word
     if not found.quorum and may_have_quorum(found):
         return Timeout(f"the nodes are running, but too few answered in time to name the {role}. {BUSY_ADVICE}")
     if not status.fixes:  # the missing leader is the only problem
@@ -331,7 +375,7 @@ def _leaderless(access: Access) -> NoQuorum | Timeout:
 
 
 def transfer(access: Access, selector: str, timeout: float) -> str:
-    """See `Cluster.transfer`. If the selector matches several nodes, the first is the target."""
+    """Make the first node that the selector matches the leader, and return its name, for `Cluster.transfer`."""
     give_up = time.monotonic() + timeout
     try:
         target = resolve(access, selector)[0]
@@ -351,6 +395,7 @@ def transfer(access: Access, selector: str, timeout: float) -> str:
 
 
 def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float) -> None:
+    """Ask the current leader to hand over, again after each election timeout, until `target` leads."""
     ask_at = 0.0
     while True:
         leader = access.wait_leader_name(max(0.1, give_up - time.monotonic()))
@@ -365,12 +410,12 @@ def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float
         if now >= ask_at:
             if not ask_at:
                 events.record(access.directory, "transfer", target, previous=leader)
-            _ask(access, leader, replica_id)
+            _request_transfer(access, leader, replica_id)
             ask_at = now + access.spec.settings.election_timeout_ms / 1000  # an attempt is given up after that long
         time.sleep(TRANSFER_LOOK_S)
 
 
-def _ask(access: Access, leader: str, replica_id: int) -> None:
+def _request_transfer(access: Access, leader: str, replica_id: int) -> None:
     """Ask the leader to hand over. The caller asks again if the leader has changed or is busy."""
     body = wire.encode([replica_id])
     kind, answer = ask(access.spec, [leader], wire.TRANSFER, body, timeout_s=TRANSFER_ASK_S).get(leader, (0, b""))

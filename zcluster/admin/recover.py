@@ -79,7 +79,12 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def survey(cluster: Cluster) -> dict[str, Finding]:
-    """Examine copies of all nodes' data. Raises: Conflict (the cluster runs), StorageError (no room for the copies)."""
+    """Examine copies of all nodes' data.
+
+    Raises:
+        Conflict: The cluster runs.
+        StorageError: No room for the copies.
+    """
     _refuse_running(cluster)
     return {node.name: _examine(cluster.spec, node.name)[0] for node in cluster.spec.nodes}
 
@@ -93,8 +98,13 @@ def force_new(
 ) -> tuple[Cluster, dict[str, Any], Path]:
     """Put a one-node cluster made from the data of `node` in the place of a stopped cluster, and start it.
 
-    Returns: as `lifecycle.up`, with the names of the `lost_files` in the report, and where the old cluster is kept.
-    Raises: InvalidInput (no such node), Conflict (it runs), StorageError (its data cannot be read): nothing changed.
+    Returns:
+        The same as `lifecycle.up`, with the names of the `lost_files` in the report, and where the old cluster is kept.
+
+    Raises:
+        InvalidInput: There is no such node. Nothing has changed.
+        Conflict: The cluster is running. Nothing has changed.
+        StorageError: The node's data cannot be read. Nothing has changed.
     """
     guests.require_owner(cluster.directory, "recover it")
     replica_id = cluster.spec.replica_id(node)
@@ -206,7 +216,9 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
 
     Args:
         settings: the cluster's settings.
-    Raises: InvalidInput, if nothing can be recovered from it.
+
+    Raises:
+        InvalidInput: If nothing can be recovered from it.
     """
     chosen = findings[node]
     if not chosen.usable:

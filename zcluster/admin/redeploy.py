@@ -40,7 +40,11 @@ def _without_error_texts(deployment: Deployment) -> Deployment:
 
 
 def from_manifest(manifest: Manifest) -> list[Deployment]:
-    """Return the deployments that a backup records. Raises: ValueError, if they are malformed."""
+    """Return the deployments that a backup records.
+
+    Raises:
+        ValueError: If they are malformed.
+    """
     try:
         return msgspec.convert(manifest.deployments or [], list[Deployment])
     except msgspec.ValidationError as error:

@@ -73,9 +73,17 @@ def restore(
         source: a file's path, or a stream such as a pipe that is open for reading.
         settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
-    Returns: as `lifecycle.up`, and the backup's manifest.
-    Raises: Conflict (there is a cluster of that name), DamagedBackup, FormatTooNew, InvalidInput: then nothing was
-        made. Timeout or Degraded: it keeps running, for inspection.
+
+    Returns:
+        The same as `lifecycle.up`, and the backup's manifest.
+
+    Raises:
+        Conflict: A cluster of that name exists. Nothing was created.
+        DamagedBackup: The file is not an intact backup. Nothing was created.
+        FormatTooNew: A newer zcluster wrote the backup. Nothing was created.
+        InvalidInput: An argument is invalid. Nothing was created.
+        Timeout: The cluster is not ready in time. It keeps running, for inspection.
+        Degraded: A process cannot start. The cluster keeps running, for inspection.
     """
     began = time.monotonic()
     directory = config.cluster_directory(name)
@@ -153,12 +161,18 @@ def seed_cluster(
 ) -> ClusterSpec:
     """Make a stopped cluster. Clients' sessions in the machine end: it is another cluster, with an id of its own.
 
+    After an error nothing has been created.
+
     Args:
         directory: absent or empty, unless `aside` gives a new name for its contents.
         nodes: by default n1, n2 ... as many as the settings say.
         inactive: the deployments of the original cluster. They are recorded, but not started.
         lost: see `node.backup.seed_nodes`.
-    Raises: Conflict (the directory is not empty), InvalidInput, StorageError. Then nothing was made.
+
+    Raises:
+        Conflict: The directory is not empty.
+        InvalidInput: An argument is invalid.
+        StorageError: The data cannot be written.
     """
     directory = directory.absolute()
     if (directory / run_files.REMNANT).exists():
@@ -230,7 +244,9 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
     Args:
         beside: a directory, or one to be made, on whose disk there is room for it. The copy has no name, so nothing is
             left of it however this process ends.
-    Raises: StorageError.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
     """
     if isinstance(source, Path):
         source = source.expanduser().absolute()
@@ -263,7 +279,7 @@ def _receive(source: Path | BinaryIO, beside: Path, copying: Copying) -> IO[byte
 
 
 def check_backup(source: Path | BinaryIO, copying: Copying = _silent) -> Manifest:
-    """Check a whole backup, down to its keys. Raises: as `storage.backup_file.open_backup`."""
+    """Check a whole backup, down to its keys. The errors are those of `storage.backup_file.open_backup`."""
     with (
         received(source, Path(tempfile.gettempdir()), copying) as path,
         open_backup(PosixDisk(), path, partial(copying, "checking")) as opened,

@@ -39,12 +39,17 @@ def resolve(
     """Return the names that a selector matches, in its order and without duplicates.
 
     Args:
-        leader: returns the node that leads. Raises: NoQuorum, with the fix.
+        leader: returns the node that leads, or raises `NoQuorum` with the fix.
         answering: returns the nodes that are neither down nor paused.
         runs: whether the process with this name is alive.
         choose: picks the node for `random`.
         job_runners: the names of the deployed job runners that are alive.
-    Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (no such process runs).
+
+    Raises:
+        InvalidInput: The selector is not valid for this cluster.
+        WrongType: The selector is not a str.
+        NoQuorum: The selector needs a leader, and there is none.
+        NotRunning: No such process runs.
     """
     if not isinstance(selector, str):
         raise WrongType(f'a selector must be a str, such as "n1", "leader" or "n1,n2", not {selector!r}')

@@ -92,7 +92,13 @@ def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progres
 
 
 def _check_ready(cluster: Cluster, setting: str) -> None:
-    """Refuse a change that the cluster could not complete. Raises: NotSupported, NoQuorum, Degraded."""
+    """Refuse a change that the cluster could not complete.
+
+    Raises:
+        NotSupported: The request is not supported here.
+        NoQuorum: No majority of the nodes is reachable.
+        Degraded: Some of the cluster's processes are unavailable.
+    """
     command = config.command(cluster.directory)
     status = look(cluster, measured=False)
     older = [name for name, reply in status.replies.items() if reply.cluster_version_known < LIMITS_SINCE]

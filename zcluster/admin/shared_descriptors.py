@@ -53,7 +53,11 @@ def describe_new(earlier: dict[int, os.stat_result], socket_directory: str) -> l
 
 
 def _describe(descriptor: int, status: os.stat_result, others: Collection[int], socket_directory: str) -> str:
-    """Return an empty text for a descriptor that does no harm. Raises: OSError."""
+    """Return an empty text for a descriptor that does no harm.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if stat.S_ISSOCK(status.st_mode):
         return _describe_socket(descriptor, socket_directory)
     if not (stat.S_ISREG(status.st_mode) or stat.S_ISFIFO(status.st_mode)) or _is_write_only(descriptor):
