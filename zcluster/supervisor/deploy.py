@@ -54,7 +54,13 @@ class Deployer:
         self._candidate: Candidate | None = None
 
     def deploy(self, client: bytes, deployment: Deployment, timeout_s: float) -> None:
-        """Start a candidate; `turn` sends the reply. Raises: Conflict, Error, OSError."""
+        """Start the new job runner as a candidate. `turn` sends the reply later.
+
+        Raises:
+            Conflict: Another deploy is under way.
+            Error: The job runner cannot be started.
+            OSError: A system call failed.
+        """
         self._require_idle()
         # Naming no Python lets the job runner follow the cluster to another installation.
         same_python = os.path.dirname(deployment.python) == os.path.dirname(sys.executable)
@@ -67,7 +73,13 @@ class Deployer:
         self._candidate = Candidate(client, child, deployment, timeout_s)
 
     def undeploy(self, client: bytes, modules: list[str]) -> None:
-        """Raises: InvalidInput, Conflict, OSError."""
+        """Remove the deployments of these modules, and stop their job runners.
+
+        Raises:
+            InvalidInput: A module is not deployed.
+            Conflict: A deploy is under way.
+            OSError: A system call failed.
+        """
         self._require_idle()
         known = (*self._fleet.deployments, *deployments.read_inactive(self._fleet.spec.path))
         removed = [deployment.module for deployment in deployments.select(known, modules)]
@@ -105,7 +117,11 @@ class Deployer:
             raise Conflict(f"{module} is being deployed right now; try again when that has finished")
 
     def _check(self, candidate: Candidate) -> Report | None:
-        """Return the candidate's report, or None while it is importing. Raises: Error, if the deploy has failed."""
+        """Return the candidate's report, or None while it is importing.
+
+        Raises:
+            Error: If the deploy has failed.
+        """
         child, module = candidate.child, candidate.deployment.module
         report = child.report if child.process is None else deployments.read_report(self._fleet.spec.path, child.name)
         see = f"Nothing was changed; see: {config.command(self._fleet.spec.path)} logs jobs"
@@ -126,7 +142,12 @@ class Deployer:
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:
-        """Make the candidate the deployed job runner, and return the reply. Raises: Conflict, OSError."""
+        """Make the candidate the deployed job runner, and return the reply.
+
+        Raises:
+            Conflict: The request conflicts with the current state.
+            OSError: A system call failed.
+        """
         declared = Declared(functions=report.functions, services=report.services, consumers=report.consumers)
         new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS, declared=declared)
         self._require_exclusive(new)
@@ -136,7 +157,7 @@ class Deployer:
         return described | {"functions": report.functions, "warnings": report.warnings, "retiring": retiring}
 
     def _require_exclusive(self, new: Deployment) -> None:
-        """Raises: Conflict, if another deployed module has one of these services or consumers."""
+        """Raise `Conflict` if another deployed module has one of these services or consumers."""
         path = self._fleet.spec.path
         for other in self._fleet.deployments:
             shared = new.declared.exclusive() & deployments.declared_now(path, other).exclusive()
@@ -147,7 +168,11 @@ class Deployer:
                 )
 
     def _replace(self, modules: list[str], new: Iterable[Deployment]) -> list[int]:
-        """Replace the deployments of these modules, and apply that. Returns: the pids of the runners that retire."""
+        """Replace the deployments of these modules, and apply that.
+
+        Returns:
+            The pids of the runners that retire.
+        """
         old = [deployment for deployment in self._fleet.deployments if deployment.module in modules]
         processes = [self._fleet.children[deployment.name].process for deployment in old]
         self._fleet.use_deployments(deployments.change(self._fleet.spec.path, self._fleet.deployments, modules, new))

@@ -92,7 +92,12 @@ class Supervisor:
         self.start_due()
 
     def open_control(self) -> None:
-        """Bind the control socket. Raises: zmq.ZMQError; InvalidInput if its directory is not writable."""
+        """Bind the control socket.
+
+        Raises:
+            zmq.ZMQError: A ZeroMQ call failed.
+            InvalidInput: If its directory is not writable.
+        """
         from zcluster.supervisor.reconcile import Reconciler
         from zcluster.supervisor.requests import Requests
 
@@ -509,8 +514,10 @@ class RequestHandlers:
     def _that_stay(self, targets: list[str]) -> list[Child]:
         """Like `Fleet.resolve`, but without nodes that are no longer members and are ending.
 
-        A node that is leaving but still a member stays, because its removal may need its vote. Raises: Conflict if no
-        node remains.
+        A node that is leaving but still a member stays, because its removal may need its vote.
+
+        Raises:
+            Conflict: If no node remains.
         """
         down = self.fleet.desired.down
         found = self.fleet.resolve(targets)

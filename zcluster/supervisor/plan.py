@@ -74,6 +74,7 @@ class Plan(NamedTuple):
 
 
 def number(node: NodeSpec) -> int:
+    """Return the number in a node's name: 3 for n3."""
     return int(node.name.removeprefix("n"))
 
 
@@ -98,28 +99,35 @@ def plan(
         refused: the nodes whose changes the leader has postponed, the latest last.
     """
     members = {*configuration.voters, *configuration.learners}
-    staying = sorted((n for n in spec.nodes if n.phase != LEAVING), key=number)
+    staying = sorted((node for node in spec.nodes if node.phase != LEAVING), key=number)
+    wanted = staying[: spec.settings.nodes]
+    surplus = staying[spec.settings.nodes :]
     steps: list[Step] = []
-    if any(
-        n.replica_id in configuration.voters for n in staying[: spec.settings.nodes]
-    ):  # otherwise no member would be left
-        steps += [Enter(n.name, LEAVING) for n in staying[spec.settings.nodes :]]
+    if any(node.replica_id in configuration.voters for node in wanted):  # otherwise no member would be left
+        steps += [Enter(node.name, LEAVING) for node in surplus]
     steps += _creations(spec)
-    steps += [Enter(n.name, JOINING) for n in staying if n.phase == FRESH and n.name in answering]
-    steps += [Enter(n.name, MEMBER) for n in staying if n.phase == JOINING and n.replica_id in configuration.voters]
-    dropped = [n.name for n in spec.nodes if n.phase == LEAVING and n.replica_id not in members]
-    steps += [Drop(name) for name in dropped]
+
+    started = [node for node in staying if node.phase == FRESH and node.name in answering]
+    promoted = [node for node in staying if node.phase == JOINING and node.replica_id in configuration.voters]
+    removed = [node for node in spec.nodes if node.phase == LEAVING and node.replica_id not in members]
+    steps += [Enter(node.name, JOINING) for node in started]
+    steps += [Enter(node.name, MEMBER) for node in promoted]
+    steps += [Drop(node.name) for node in removed]
+
     change, waits = _next_change(spec, configuration, answering, leader, refused)
-    steps += [change] if change is not None else []
-    return Plan(steps, waits + [ChangeStep("ending", (name,)) for name in dropped])
+    if change is not None:
+        steps.append(change)
+    waits += [ChangeStep("ending", (node.name,)) for node in removed]
+    return Plan(steps, waits)
 
 
 def _creations(spec: ClusterSpec) -> list[Step]:
     """Return the missing nodes among n1 .. nN. The name of a leaving node is reused only once it is free."""
-    taken = {n.name for n in spec.nodes}
-    names = [name for i in range(spec.settings.nodes) if (name := f"n{i + 1}") not in taken]
-    used = max(spec.replica_ids_used, *(n.replica_id for n in spec.nodes), 0)
-    return [Create(name, used + i + 1) for i, name in enumerate(names)]
+    taken = {node.name for node in spec.nodes}
+    names = [f"n{position}" for position in range(1, spec.settings.nodes + 1)]
+    missing = [name for name in names if name not in taken]
+    highest_id = max(spec.replica_ids_used, *(node.replica_id for node in spec.nodes), 0)
+    return [Create(name, replica_id) for replica_id, name in enumerate(missing, start=highest_id + 1)]
 
 
 def _next_change(
@@ -129,52 +137,73 @@ def _next_change(
     leader: ReplicaId,
     refused: Sequence[ReplicaId],
 ) -> tuple[Propose | None, list[ChangeStep]]:
-    """The change to ask for now, if any can be made, and what is waited for."""
+    """Return the membership change to ask for now, if there is one, and the conditions that the plan waits for.
+
+    The module's docstring explains the order.
+    """
     members = {*configuration.voters, *configuration.learners}
-    known = {n.replica_id: n for n in spec.nodes}
-    going = {
-        replica: known[replica].name if replica in known else f"replica {replica}"
-        for replica in sorted(members, key=lambda member: (member == leader, -member))
-        if replica not in known or known[replica].phase == LEAVING
-    }
-    coming = [n for n in spec.nodes if n.phase != LEAVING and n.replica_id not in configuration.voters]
-    ready = [n for n in coming if n.name in answering and n.phase != FRESH]
-    waits = [ChangeStep("starting", (n.name,)) for n in coming if n.name not in answering]
-    dead = [replica for replica, name in going.items() if name not in answering]
-    outside = [n for n in ready if n.replica_id not in members]
-    if dead:
-        return _removal(dead[0], going), [*waits, ChangeStep("removing", (going[dead[0]],))]
-    if outside:  # before any promotion, so that all of them catch up at the same time
-        change = Propose(ConfigChange(ADD_LEARNER, outside[0].replica_id), outside[0].name)
-        return change, [*waits, ChangeStep("adding", (outside[0].name,))]
-    changes = [Propose(ConfigChange(PROMOTE, n.replica_id), n.name) for n in ready]
-    changes += [_removal(replica, going) for replica in list(going)[:1]]
-    if not changes:
+    removals = _removals(spec, members, leader)
+    joining = [node for node in spec.nodes if node.phase != LEAVING and node.replica_id not in configuration.voters]
+    ready = [node for node in joining if node.name in answering and node.phase != FRESH]
+    waits = [ChangeStep("starting", (node.name,)) for node in joining if node.name not in answering]
+
+    # 1. Remove dead members.
+    for removal in removals:
+        if removal.name not in answering:
+            return removal, [*waits, ChangeStep("removing", (removal.name,))]
+
+    # 2. Add all learners before any promotion, so that they catch up at the same time.
+    for node in ready:
+        if node.replica_id not in members:
+            addition = Propose(ConfigChange(ADD_LEARNER, node.replica_id), node.name)
+            return addition, [*waits, ChangeStep("adding", (node.name,))]
+
+    # 3. Promote learners, then remove living members.
+    candidates = [Propose(ConfigChange(PROMOTE, node.replica_id), node.name) for node in ready]
+    candidates += removals[:1]
+    if not candidates:
         return None, waits
-    change = min(changes, key=lambda c: refused.index(c.change.replica) if c.change.replica in refused else -1)
-    code = "catching_up" if change.change.action == PROMOTE else "removing"
-    return change, [*waits, ChangeStep(code, (change.name,))]
+    chosen = _least_recently_refused(candidates, refused)
+    if chosen.change.action == PROMOTE:
+        return chosen, [*waits, ChangeStep("catching_up", (chosen.name,))]
+    return chosen, [*waits, ChangeStep("removing", (chosen.name,))]
 
 
-def _removal(replica: ReplicaId, names: dict[ReplicaId, str]) -> Propose:
-    return Propose(ConfigChange(REMOVE, replica), names[replica])
+def _removals(spec: ClusterSpec, members: Collection[ReplicaId], leader: ReplicaId) -> list[Propose]:
+    """Return a removal for each member that is leaving or unknown: the newest first, and the leader last."""
+    nodes = {node.replica_id: node for node in spec.nodes}
+    removals = []
+    for replica in sorted(members, key=lambda member: (member == leader, -member)):
+        node = nodes.get(replica)
+        if node is None:
+            removals.append(Propose(ConfigChange(REMOVE, replica), f"replica {replica}"))
+        elif node.phase == LEAVING:
+            removals.append(Propose(ConfigChange(REMOVE, replica), node.name))
+    return removals
+
+
+def _least_recently_refused(candidates: list[Propose], refused: Sequence[ReplicaId]) -> Propose:
+    """Return the first change that the leader has not refused, or else the one that it refused longest ago."""
+    for candidate in candidates:
+        if candidate.change.replica not in refused:
+            return candidate
+    return min(candidates, key=lambda candidate: refused.index(candidate.change.replica))
 
 
 def after(spec: ClusterSpec, step: Create | Enter | Drop) -> ClusterSpec:
     """Return the description after a step. The caller assigns the ports of a new node."""
+    nodes = list(spec.nodes)
+    ports = dict(spec.ports)
     if isinstance(step, Create):
-        nodes = (*spec.nodes, NodeSpec(step.name, step.replica_id, FRESH))
+        nodes.append(NodeSpec(step.name, step.replica_id, FRESH))
     elif isinstance(step, Enter):
-        nodes = tuple(NodeSpec(n.name, n.replica_id, step.phase) if n.name == step.name else n for n in spec.nodes)
+        for position, node in enumerate(spec.nodes):
+            if node.name == step.name:
+                nodes[position] = NodeSpec(node.name, node.replica_id, step.phase)
     else:
-        nodes = tuple(n for n in spec.nodes if n.name != step.name)
+        nodes = [node for node in nodes if node.name != step.name]
+        ports = {socket: port for socket, port in ports.items() if socket.partition(".")[0] != step.name}
+    highest_id = max(spec.replica_ids_used, *(node.replica_id for node in (*spec.nodes, *nodes)))
     return msgspec.structs.replace(
-        spec,
-        nodes=tuple(sorted(nodes, key=number)),
-        replica_ids_used=max(spec.replica_ids_used, *(n.replica_id for n in (*spec.nodes, *nodes))),
-        ports={
-            socket: p
-            for socket, p in spec.ports.items()
-            if not isinstance(step, Drop) or socket.partition(".")[0] != step.name
-        },
+        spec, nodes=tuple(sorted(nodes, key=number)), replica_ids_used=highest_id, ports=ports
     )

@@ -108,7 +108,10 @@ class Reconciler:
     def scale(self, client: bytes, nodes: int | None, timeout_s: float | None, workers: int | None = None) -> None:
         """Change the nodes, the workers per node, or both; None keeps a count. `timeout_s`: see `CHANGE_S`.
 
-        Raises: InvalidInput, Conflict, StorageError.
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The request conflicts with the current state.
+            StorageError: Stored data cannot be read or written.
         """
         counts = {name: count for name, count in (("nodes", nodes), ("workers", workers)) if count is not None}
         config.make_settings(**counts)
@@ -135,7 +138,13 @@ class Reconciler:
             self.requests.reply(client, self._outcome(changed=False))
 
     def configure(self, setting: str, value: Any, balance_paths: list[str] | None) -> None:
-        """Write down a new value of a setting. Raises: InvalidInput, Conflict, StorageError."""
+        """Write down a new value of a setting.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The request conflicts with the current state.
+            StorageError: Stored data cannot be read or written.
+        """
         previous = self.fleet.spec
         spec = with_setting(previous, setting, value, self.fleet.living())
         if balance_paths is not None:
@@ -145,7 +154,13 @@ class Reconciler:
             self._note("setting_changed", setting=setting, value=value, previous=getattr(previous.settings, setting))
 
     def wipe(self, client: bytes, node: str, timeout_s: float) -> None:
-        """Empty the disk of a node that is down; it gets another id. Raises: InvalidInput, Conflict, NoQuorum."""
+        """Empty the disk of a node that is down; it gets another id.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Conflict: The request conflicts with the current state.
+            NoQuorum: No majority of the nodes is reachable.
+        """
         spec = self.fleet.spec
         what = f"wipe {node}"
         if node not in [n.name for n in spec.nodes] and node in [f"n{i + 1}" for i in range(spec.settings.nodes)]:
@@ -177,7 +192,7 @@ class Reconciler:
         self._wait_for(client, what, begin, done, timeout_s)
 
     def _check_down(self, node: str) -> None:
-        """Raises: Conflict."""
+        """Raise `Conflict` if the node is running."""
         if self.fleet.children[node].process is not None:  # workers of a replica that refuses to start may run
             raise Conflict(f"{node} is running; stop it first: {config.command(self.fleet.spec.path)} stop {node}")
 
@@ -377,7 +392,8 @@ class Reconciler:
     def _is_complete(self) -> bool:
         """Return whether all desired nodes exist, and all vote except those that the user keeps down.
 
-        Raises: Degraded if one cannot start and the others are complete.
+        Raises:
+            Degraded: If one cannot start and the others are complete.
         """
         spec = self.fleet.spec
         if len(spec.nodes) != spec.settings.nodes or any(n.phase == LEAVING or self._may_come(n) for n in spec.nodes):
@@ -509,7 +525,7 @@ class Reconciler:
         )
 
     def _save(self, spec: ClusterSpec) -> None:
-        """Raises: StorageError."""
+        """Write the cluster's description to cluster.json. Raise `StorageError` if that fails."""
         numbers = {worker.name: self.fleet.spec.worker_number(worker.name) for worker in self.fleet.workers()}
         spec = with_worker_numbers(spec, numbers)
         try:
@@ -681,7 +697,11 @@ class PendingChanges:
 
 # -- workers that go for good -----------------------------------------------------------------------------------------
 def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
-    """Take the next step with each of these living workers. Returns: which tasks are waited for."""
+    """Take the next step with each of these living workers.
+
+    Returns:
+        Which tasks are waited for.
+    """
     waits = []
     for worker in workers:
         assert worker.process is not None

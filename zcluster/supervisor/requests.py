@@ -45,9 +45,13 @@ class PendingReply:
 
 
 class Requests:
-    """The bound socket, and the clients that wait for a response. Raises: Error (it cannot be bound), InvalidInput.
+    """The bound socket, and the clients that wait for a response.
 
     `sockets_were_gone`: the directory of all sockets had to be recreated; a cleaner of /tmp may have taken it.
+
+    Raises:
+        Error: It cannot be bound.
+        InvalidInput: The input is invalid.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:
