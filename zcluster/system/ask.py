@@ -25,7 +25,7 @@ HELLO_AGAIN_S: Final = 0.2
 ROUTER_AGAIN_S: Final = 0.02
 RECONNECT_MS: Final = 5
 LOOK_S: Final = 0.2
-"""How often those who ask look whether the others are still there."""
+"""How often `ask` checks which of the processes can still answer."""
 SLICE_S: Final = 0.05
 """`ask` waits in slices of this length. A slice counts for no more than that, however late the process wakes up."""
 GREETING: Final = 1
@@ -44,7 +44,7 @@ def _open(context: zmq.Context[zmq.Socket[bytes]], spec: ClusterSpec, name: str)
     socket = make_socket(context, zmq.DEALER, security=Security.load(spec))
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
-    with suppress(KeyError, NotRunning):  # tcp: who has come or gone since `spec` was read has no port, and is silent
+    with suppress(KeyError, NotRunning):  # with TCP, a node that `spec` has no port for stays silent
         socket.connect(spec.endpoint(name, CLIENT))
     return socket
 
@@ -52,9 +52,10 @@ def _open(context: zmq.Context[zmq.Socket[bytes]], spec: ClusterSpec, name: str)
 class Connections:
     """Open connections to some replicas of a cluster and, on request, to its router.
 
-    `announced`: node -> (leader's replica id or 0, term), the last that this very node has said.
-    `router`: the router's last status, None before the first.
-    `answers`: (node, kind, request, body) of what came of `ask`; the caller takes them out.
+    Attributes:
+        announced: node -> (the leader's replica id or 0, term), as that node last announced them.
+        router: the router's last status; None before the first.
+        answers: the replies to `ask`, as (node, kind, request, body). The caller removes them.
     """
 
     def __init__(
@@ -76,32 +77,45 @@ class Connections:
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
         self._greeted: dict[str, float] = {}
         self._poller = zmq.Poller()
-        for name in [*nodes, *([ROUTER] if router else [])]:
+        names = list(nodes)
+        if router:
+            names.append(ROUTER)
+        for name in names:
             socket = _open(self._context, spec, name)
             self._sockets[name] = socket
             self._poller.register(socket, zmq.POLLIN | zmq.POLLOUT)
 
     def interest(self) -> list[tuple[zmq.Socket[bytes], int]]:
-        """For a loop that polls itself: our sockets, and what each waits for. Then `pump(0)`."""
+        """Return each socket with its poll events, for a caller that has its own poll loop and then calls `pump(0)`."""
         now = time.monotonic()
-        return [(s, zmq.POLLIN | (zmq.POLLOUT if self._due(n) <= now else 0)) for n, s in self._sockets.items()]
+        return [(socket, self._poll_events(name, now)) for name, socket in self._sockets.items()]
 
-    def _due(self, name: str) -> float:
-        return self._greeted.get(name, 0.0) + (ROUTER_AGAIN_S if name == ROUTER else HELLO_AGAIN_S)
+    def _poll_events(self, name: str, now: float) -> int:
+        """Return the events to wait for: always a reply, and room to send if a greeting is due."""
+        if self._greeting_due_at(name) <= now:
+            return zmq.POLLIN | zmq.POLLOUT
+        return zmq.POLLIN
+
+    def _greeting_due_at(self, name: str) -> float:
+        greeted_at = self._greeted.get(name, 0.0)
+        if name == ROUTER:
+            return greeted_at + ROUTER_AGAIN_S
+        return greeted_at + HELLO_AGAIN_S
 
     def pump(self, timeout_s: float) -> bool:
-        """Greet who is due, take in what has come; wait at most `timeout_s` for it. Returns: whether anything came."""
+        """Send the greetings that are due, and wait at most `timeout_s` for replies. Return whether any came."""
         names = {socket: name for name, socket in self._sockets.items()}
         give_up = time.monotonic() + timeout_s
         while True:
             now = time.monotonic()
-            due = min(now + 1, give_up)
+            wake_at = min(now + 1, give_up)
             for name, socket in self._sockets.items():
-                again = self._due(name)
-                self._poller.modify(socket, zmq.POLLIN | (zmq.POLLOUT if again <= now else 0))
-                due = min(due, again) if again > now else due
+                self._poller.modify(socket, self._poll_events(name, now))
+                due_at = self._greeting_due_at(name)
+                if due_at > now:
+                    wake_at = min(wake_at, due_at)
             came = False
-            for socket, events in self._poller.poll(poll_ms(due - now)):
+            for socket, events in self._poller.poll(poll_ms(wake_at - now)):
                 name = names[socket]
                 if events & zmq.POLLOUT:
                     self._greet(name)
@@ -111,7 +125,10 @@ class Connections:
                 return came
 
     def _greet(self, name: str) -> None:
-        parts = self._hello if name != ROUTER else [wire.pack_head(wire.STATUS, 1), b""]
+        """Send HELLO to a replica, which then announces its leader, or ask the router for its status."""
+        parts = self._hello
+        if name == ROUTER:
+            parts = [wire.pack_head(wire.STATUS, 1), b""]
         try:
             self._sockets[name].send_multipart(parts, zmq.NOBLOCK)
         except zmq.Again:
@@ -119,6 +136,7 @@ class Connections:
         self._greeted[name] = time.monotonic()
 
     def _take(self, name: str) -> bool:
+        """Store all replies that have arrived from one process. Return whether there were any."""
         came = False
         while (parts := _receive_parts(self._sockets[name])) is not None:
             kind, request = wire.HEAD.unpack(parts[0])
@@ -137,7 +155,7 @@ class Connections:
         return came
 
     def ask(self, name: str, kind: int, request: int, body: bytes) -> bool:
-        """Send a request with a number above GREETING; False: it cannot be sent now."""
+        """Send a request, whose number must be above GREETING. Return False if it cannot be sent now."""
         try:
             self._sockets[name].send_multipart([wire.pack_head(kind, request), body], zmq.NOBLOCK)
         except (KeyError, zmq.Again):
@@ -148,7 +166,8 @@ class Connections:
     def next_greeting(self) -> float:
         """Return the time.monotonic() of the next greeting. An overdue process cannot be reached yet."""
         now = time.monotonic()
-        return min((due for name in self._sockets if (due := self._due(name)) > now), default=now + 1)
+        due_times = map(self._greeting_due_at, self._sockets)
+        return min((due_at for due_at in due_times if due_at > now), default=now + 1)
 
     def close(self) -> None:
         for socket in self._sockets.values():
@@ -159,13 +178,16 @@ class Connections:
 
 
 def _receive(socket: zmq.Socket[bytes]) -> Reply | None:
-    """One answer that is already here, or None."""
+    """Return a reply that has already arrived, or None."""
     parts = _receive_parts(socket)
-    return None if parts is None else (wire.HEAD.unpack(parts[0])[0], parts[1])
+    if parts is None:
+        return None
+    kind, _ = wire.HEAD.unpack(parts[0])
+    return kind, parts[1]
 
 
 def _receive_parts(socket: zmq.Socket[bytes]) -> list[bytes] | None:
-    """[head, body] of one answer that is already here, or None. What is not an answer is dropped."""
+    """Return [head, body] of a reply that has already arrived, or None. Malformed messages are dropped."""
     while True:
         try:
             parts = socket.recv_multipart(zmq.NOBLOCK)
@@ -217,10 +239,12 @@ def ask(
             for socket, events in ready:
                 if events & zmq.POLLOUT:
                     content = body if isinstance(body, bytes) else body[names_of[socket]]
-                    with suppress(zmq.Again):  # whom it was connected to has gone this very moment: it connects again
+                    with suppress(zmq.Again):  # the peer has just gone; the socket reconnects
                         socket.send_multipart([wire.pack_head(kind, 1), content], zmq.NOBLOCK)
                         poller.modify(socket, zmq.POLLIN)
-                elif (reply := _receive(socket)) is not None and reply[0] != wire.LEADER:
+                    continue
+                reply = _receive(socket)
+                if reply is not None and reply[0] != wire.LEADER:
                     answers[names_of[socket]] = reply
                     waiting.discard(names_of[socket])
                     poller.unregister(socket)
@@ -232,16 +256,18 @@ def ask(
 
 
 def outdated(spec: ClusterSpec, version: int) -> str:
-    """Which nodes run code that does not know that cluster version, and what to do about them."""
+    """Return the part of an error message that names the nodes too old for a cluster version, and the fix."""
     found = ask_status(spec, [node.name for node in spec.nodes], timeout_s=OUTDATED_S)
     old = [name for name, status in sorted(found.items()) if status.get("cluster_version_known", 1) < version]
     silent = [node.name for node in spec.nodes if node.name not in found]
     if silent and not old:  # the version rises only when every member has said that it knows it
-        said = f"{' '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer, and may run an older zcluster"
-        return f"{said}; {command(spec.path)} restart {silent[0]}"
+        verb = "does" if len(silent) == 1 else "do"
+        restart = f"{command(spec.path)} restart {silent[0]}"
+        return f"{' '.join(silent)} {verb} not answer, and may run an older zcluster; {restart}"
     if not old:
         return f"all nodes support it now, so try again; if it is still refused, see {command(spec.path)} status"
-    return f"{' '.join(old)} still run{'s' * (len(old) == 1)} an older zcluster; {command(spec.path)} restart {old[0]}"
+    verb = "runs" if len(old) == 1 else "run"
+    return f"{' '.join(old)} still {verb} an older zcluster; {command(spec.path)} restart {old[0]}"
 
 
 def ask_status(

@@ -73,7 +73,11 @@ def main(arguments: list[str]) -> int:
 
 
 def _take_lock(directory: Path) -> int:
-    """The cluster's lock, from a supervisor too if it has not done its work. Raises: Conflict."""
+    """The cluster's lock, from a supervisor too if it has not done its work.
+
+    Raises:
+        Conflict: The request conflicts with the current state.
+    """
     give_up = time.monotonic() + LOCK_S
     while True:
         try:

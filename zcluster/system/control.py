@@ -56,7 +56,11 @@ def spawn_supervisor(
         owner: see `process.owner_text`; None: a cluster that stays.
         commands: by default `COMMANDS`.
         successor: this process is the cluster's supervisor, and passes its release on.
-    Raises: Conflict (there is one already), and whatever else the supervisor reports; Error with its last words.
+
+    Raises:
+        Conflict: There is one already.
+        Exception: Whatever else the supervisor reports.
+        Error: Raised with its last words.
     """
     collect_supervisors()
     try:

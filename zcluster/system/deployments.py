@@ -132,7 +132,11 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def _read_file(directory: Path) -> _File:
-    """Return the content of a cluster's file of deployments. Raises: InvalidInput, if the file is damaged."""
+    """Return the content of a cluster's file of deployments.
+
+    Raises:
+        InvalidInput: If the file is damaged.
+    """
     path = directory / FILE
     try:
         return msgspec.json.decode(path.read_bytes(), type=_File)
@@ -150,7 +154,11 @@ def _is_copy(saved: _File, directory: Path) -> bool:
 
 
 def read(directory: Path) -> tuple[Deployment, ...]:
-    """Return a cluster's deployments. Raises: InvalidInput, if the file is damaged or belongs to another directory."""
+    """Return a cluster's deployments.
+
+    Raises:
+        InvalidInput: If the file is damaged or belongs to another directory.
+    """
     saved = _read_file(directory)
     if saved.deployments and _is_copy(saved, directory):
         modules = ", ".join(deployment.module for deployment in saved.deployments)
@@ -186,7 +194,11 @@ def read_all(directory: Path) -> tuple[Deployment, ...]:
 
 
 def save(directory: Path, deployments: Iterable[Deployment], inactive: Iterable[Deployment] = ()) -> None:
-    """Replace a cluster's active and inactive deployments durably. Raises: OSError."""
+    """Replace a cluster's active and inactive deployments durably.
+
+    Raises:
+        OSError: A system call failed.
+    """
     content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments), tuple(inactive)))
     config.write_durably(directory / FILE, msgspec.json.format(content, indent=2))
 
@@ -199,8 +211,12 @@ def change(
     Args:
         current: the active deployments.
         modules: the modules to remove. They include those of `new`.
-    Returns: the active deployments afterwards.
-    Raises: OSError.
+
+    Returns:
+        The active deployments afterwards.
+
+    Raises:
+        OSError: A system call failed.
     """
     kept = [deployment for deployment in current if deployment.module not in modules]
     inactive = [deployment for deployment in read_inactive(directory) if deployment.module not in modules]
@@ -215,7 +231,11 @@ def extra_grace_s(deployments: Iterable[Deployment]) -> float:
 
 
 def select(deployments: Sequence[Deployment], modules: Collection[str]) -> list[Deployment]:
-    """Return the deployments of these modules, or all if none is named. Raises: InvalidInput."""
+    """Return the deployments of these modules, or all if none is named.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     deployed = [deployment.module for deployment in deployments]
     for module in modules:
         if module not in deployed:
@@ -228,7 +248,11 @@ def report_path(directory: Path, name: str) -> Path:
 
 
 def write_report(directory: Path, name: str, report: Report) -> None:
-    """Raises: OSError."""
+    """Write a job runner's report to its file in the cluster's directory.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     run_files.write_file(report_path(directory, name), msgspec.json.encode(report))
 
 

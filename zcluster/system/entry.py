@@ -17,7 +17,9 @@ def check_arguments(arguments: Sequence[str], usage: str) -> None:
 
     Args:
         usage: the module and the words that it takes: CLUSTER_DIRECTORY, NODE, others; in brackets what may be missing.
-    Raises: SystemExit(2) after one line on standard error.
+
+    Raises:
+        SystemExit: The check has failed. The code is 2, and one line is printed on standard error.
     """
     module, *words = usage.split()
     if len(arguments) < sum(not word.startswith("[") for word in words):

@@ -24,7 +24,11 @@ _SECOND_NS: Final = 1_000_000_000
 
 
 def check(directory: Path | str) -> None:
-    """Call this before using a cluster. Raises: Conflict, if it is behind the fence."""
+    """Call this before using a cluster.
+
+    Raises:
+        Conflict: If it is behind the fence.
+    """
     began_ns = in_process or os.environ.get(VARIABLE, "")
     if not began_ns.isdecimal():
         if len(reached) < _REACHED_MAX:

@@ -44,7 +44,11 @@ def _other_owner(directory: Path) -> int | None:
 
 
 def require_owner(directory: Path, action: str) -> None:
-    """Refuse a guest. `action` completes "only the owner can …". Raises: NoPermission."""
+    """Refuse a guest. `action` completes "only the owner can …".
+
+    Raises:
+        NoPermission: This process has no access to the cluster.
+    """
     if runs_in_other_container(directory):
         raise NoPermission(
             f"cluster {directory.name!r} runs in another container (PID namespace), and only its owner there can "
@@ -58,13 +62,21 @@ def require_owner(directory: Path, action: str) -> None:
 
 
 def require_files(directory: Path, action: str) -> None:
-    """Refuse a user who may not read the cluster's logs and data. Raises: NoPermission."""
+    """Refuse a user who may not read the cluster's logs and data.
+
+    Raises:
+        NoPermission: This process has no access to the cluster.
+    """
     if not os.access(directory / "data", os.R_OK) and _other_owner(directory) is not None:
         require_owner(directory, action)
 
 
 def refuse_sudo(directory: Path) -> None:
-    """Keep root from creating a cluster among the files of the user who has called sudo. Raises: NoPermission."""
+    """Keep root from creating a cluster among the files of the user who has called sudo.
+
+    Raises:
+        NoPermission: This process has no access to the cluster.
+    """
     caller = os.environ.get("SUDO_UID", "0")
     if os.geteuid() != 0 or caller == "0":
         return
@@ -77,7 +89,11 @@ def refuse_sudo(directory: Path) -> None:
 
 
 def require_reachable(spec: config.ClusterSpec) -> None:
-    """Check that a guest can use the sockets of a running cluster. Raises: NoPermission."""
+    """Check that a guest can use the sockets of a running cluster.
+
+    Raises:
+        NoPermission: This process has no access to the cluster.
+    """
     sockets = spec.socket_directory
     if spec.settings.transport == "ipc" and not os.access(sockets, os.X_OK) and is_guest(spec.path):
         raise NoPermission(

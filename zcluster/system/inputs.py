@@ -40,7 +40,10 @@ def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> byt
 
     Args:
         name, kind: for the message, such as "zcluster.toml" and "a settings file".
-    Raises: InvalidInput (it is longer), OSError.
+
+    Raises:
+        InvalidInput: It is longer.
+        OSError: A system call failed.
     """
     _check_file_size(stream, bytes_max, name, kind)
     data = stream.read(bytes_max + 1)
@@ -52,7 +55,7 @@ def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> byt
 def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str, kind: str) -> Iterator[bytes]:
     """Yield the lines of a stream of JSON objects. A long line is read on only if it begins like an object.
 
-    Raises: as `read_limited`.
+    The errors are those of `read_limited`.
     """
     _check_file_size(stream, bytes_max, name, kind)
     total = empty = number = 0
@@ -76,7 +79,11 @@ def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str
 
 
 def check_nesting(document: str, name: str) -> None:
-    """Refuse JSON, or its beginning, that would exhaust the stack of a parser or printer. Raises: InvalidInput."""
+    """Refuse JSON, or its beginning, that would exhaust the stack of a parser or printer.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     steps = (1 if bracket[0] in "[{" else -1 for bracket in _BRACKET.finditer(_STRING.sub("", document)))
     if any(depth > NESTING_MAX for depth in accumulate(steps)):
         raise InvalidInput(f"{name} is nested more than {NESTING_MAX} levels deep")
@@ -85,7 +92,8 @@ def check_nesting(document: str, name: str) -> None:
 def read_env_file(path: Path) -> dict[str, str]:
     """Read a file of `NAME=value` lines. Messages name a line but never quote it, because it may hold a secret.
 
-    Raises: InvalidInput.
+    Raises:
+        InvalidInput: The input is invalid.
     """
     try:
         if path.exists() and not path.is_file():

@@ -23,7 +23,10 @@ def socket_names(spec: ClusterSpec) -> list[str]:
 
 def allocate(spec: ClusterSpec) -> dict[str, int]:
     """A port on 127.0.0.1 for each socket of a stopped cluster. Those in `spec.ports` that are still free are kept.
-    Raises: Error (no ports left)."""
+
+    Raises:
+        Error: No ports left.
+    """
     supply = _candidates()
     ports: dict[str, int] = {}
     for name in socket_names(spec):
@@ -35,7 +38,11 @@ def allocate(spec: ClusterSpec) -> dict[str, int]:
 
 
 def add(spec: ClusterSpec, node: str) -> dict[str, int]:
-    """The ports of a running cluster, and those of a node that joins it. Raises: Error (no ports left)."""
+    """The ports of a running cluster, and those of a node that joins it.
+
+    Raises:
+        Error: No ports left.
+    """
     supply = _candidates()
     ports = dict(spec.ports)
     for name in socket_names(spec):
@@ -45,9 +52,12 @@ def add(spec: ClusterSpec, node: str) -> dict[str, int]:
 
 
 def _candidates() -> Iterator[int]:
-    """Yield candidate ports. Raises: Error, when none is left.
+    """Yield candidate ports.
 
     They lie outside the range for outgoing connections, so that no other socket gets a replica's port while it is down.
+
+    Raises:
+        Error: Raised when none is left.
     """
     low, high = platform.outgoing_ports()
     candidates = [p for p in range(_FIRST, 65_536) if not low <= p <= high]

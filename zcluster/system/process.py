@@ -39,7 +39,7 @@ SETTLE_S: Final = 3.0
 
 
 def require_platform() -> None:
-    """Raises: Error, in one clear line, where zcluster cannot run."""
+    """Raise an `Error` with a one-line message if zcluster cannot run on this platform."""
     if sys.platform not in ("linux", "darwin"):
         raise Error(f"zcluster runs on Linux and macOS; this is {sys.platform}. Use a container, a VM or WSL2")
     if (mode := os.environ.get(platform.VARIABLE, "")) not in ("", "portable"):

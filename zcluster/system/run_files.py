@@ -92,7 +92,11 @@ def remove_run_file(directory: Path, name: str) -> None:
 
 
 def lock(path: Path, *, wait: bool = False) -> int:
-    """A descriptor that holds the lock file for this process (not for its children). Raises: Conflict when held."""
+    """A descriptor that holds the lock file for this process (not for its children).
+
+    Raises:
+        Conflict: Raised when held.
+    """
     import fcntl
 
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -123,7 +127,10 @@ def is_same(path: Path, descriptor: int) -> bool:
 def rotate_log(path: Path, bytes_max: int = LOG_BYTES_MAX) -> bool:
     """Bound a log that other processes have open for appending: keep its end in `<name>.1`, then empty it.
 
-    Lines written between the copy and the cut are lost; a name change would lose all later ones. Returns: whether cut.
+    Lines written between the copy and the cut are lost; a name change would lose all later ones.
+
+    Returns:
+        Whether cut.
     """
     try:
         size_bytes = path.stat().st_size
@@ -152,7 +159,8 @@ def log_tail(path: Path, lines: int = 3) -> str:
 def remove_tree(path: Path | str) -> None:
     """Remove a directory with all it holds; absent is fine, and so is a file that appears meanwhile (tried again).
 
-    Raises: StorageError, with what stands in the way.
+    Raises:
+        StorageError: Raised with what stands in the way.
     """
     import shutil
 
@@ -169,9 +177,12 @@ def remove_tree(path: Path | str) -> None:
 
 
 def remove_cluster(directory: Path) -> None:
-    """Remove a cluster's directory. Raises: StorageError.
+    """Remove a cluster's directory.
 
     An interruption leaves either a complete cluster or a harmless remnant (`REMNANT`) that can be removed again.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
     """
     held = None
     with suppress(OSError):
@@ -209,7 +220,9 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
 
     Args:
         sockets: left alone if they are another cluster's: this one is a copy of it, or was set aside (`recover`).
-    Raises: StorageError; without `everything` what cannot be removed stays, which is harmless.
+
+    Raises:
+        StorageError: With `everything`, a file cannot be removed. Otherwise it stays, which is harmless.
     """
     ours = config.old_socket_directories(directory)
     if config.owns_sockets(directory, sockets):
@@ -230,7 +243,11 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
 
 
 def remove_sockets(directory: Path, sockets: Path | str) -> None:
-    """With them go the data of tasks, see `tasks.shared_files`. Raises: StorageError."""
+    """With them go the data of tasks, see `tasks.shared_files`.
+
+    Raises:
+        StorageError: Stored data cannot be read or written.
+    """
     for place in (sockets, *config.shared_directories(directory, sockets)):
         remove_tree(place)
 

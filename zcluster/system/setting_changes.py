@@ -86,7 +86,7 @@ def with_changes(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
 
 
 def check_preferred(settings: config.Settings, nodes: tuple[config.NodeSpec, ...]) -> None:
-    """Raises: InvalidInput, if the preferred leader is no node."""
+    """Raise `InvalidInput` if the preferred leader is not one of the nodes."""
     names = [node.name for node in nodes]
     if settings.preferred_leader and settings.preferred_leader not in names:
         raise InvalidInput(f"preferred_leader is {settings.preferred_leader}, but the nodes are {', '.join(names)}")
