@@ -187,7 +187,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.path / "data" / node
 
     def node(self, name: str) -> NodeSpec:
-        """Raises: InvalidInput."""
+        """Return the node with this name. Raise `InvalidInput` if there is none."""
         for spec in self.nodes:
             if spec.name == name:
                 return spec
@@ -196,7 +196,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def replica_id(self, node: str) -> int:
-        """Raises: InvalidInput."""
+        """Return the replica id of a node. Raise `InvalidInput` if there is no such node."""
         return self.node(node).replica_id
 
     def node_name(self, replica_id: int) -> str | None:
@@ -215,9 +215,12 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.worker_numbers.get(worker, (int(node[1:]) - 1) * self.settings.workers + int(index) - 1)
 
     def endpoint(self, process: str, role: str) -> str:
-        """ZeroMQ address of a bound socket, e.g. endpoint("n1", PEER).
+        """Return the ZeroMQ address of a bound socket, such as endpoint("n1", PEER).
 
-        Raises: PathTooLong; for tcp KeyError (no such process) and NotRunning (a copy that was never started).
+        Raises:
+            PathTooLong: The socket's path is too long for the operating system.
+            KeyError: With TCP, there is no such process.
+            NotRunning: With TCP, the cluster is a copy that was never started.
         """
         if self.settings.transport == "tcp":
             if not self.ports:
@@ -245,7 +248,11 @@ def gateway_url(host: str, port: int) -> str:
 
 
 def parse_durability(text: str) -> tuple[str, int]:
-    """("fsync", 0) | ("interval", milliseconds) | ("none", 0). Raises: InvalidInput."""
+    """("fsync", 0) | ("interval", milliseconds) | ("none", 0).
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if text in ("fsync", "none"):
         return text, 0
     match = re.fullmatch(r"interval:(\d{1,6})(ms|s)?", text)
@@ -294,7 +301,11 @@ def highest_value(setting: str) -> int:
 
 
 def _check_balance(balance: object) -> None:
-    """Check the form of the setting. `tasks.balancing` checks that a user's policy exists. Raises: InvalidInput."""
+    """Check the form of the setting. `tasks.balancing` checks that a user's policy exists.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if balance in BALANCERS:
         return
     module, _, function = balance.partition(":") if isinstance(balance, str) else ("", "", "")
@@ -308,7 +319,11 @@ def _check_balance(balance: object) -> None:
 
 
 def make_settings(**values: Any) -> Settings:
-    """Settings from keyword values; everything is checked here and nowhere else. Raises: InvalidInput."""
+    """Settings from keyword values; everything is checked here and nowhere else.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     unknown = sorted(set(values) - set(Settings.__struct_fields__))
     if unknown:
         raise InvalidInput(f"unknown setting {unknown[0]!r}; known: {', '.join(Settings.__struct_fields__)}")
@@ -338,7 +353,11 @@ def make_settings(**values: Any) -> Settings:
 
 
 def check_accept_quorum(settings: Settings) -> None:
-    """Whether the settings of a cluster go together: each by itself is sound. Raises: InvalidInput."""
+    """Whether the settings of a cluster go together: each by itself is sound.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if settings.accept_quorum and settings.engine != "paxos":
         raise InvalidInput(
             f"accept_quorum {settings.accept_quorum} requires the engine paxos; {settings.engine} always uses "
@@ -352,8 +371,10 @@ def check_accept_quorum(settings: Settings) -> None:
 
 
 def with_fitting_quorum(settings: Settings) -> Settings:
-    """Majorities where the accept quorum cannot be, with this engine or so few nodes: of settings that were another
-    cluster's."""
+    """Return `settings` with majority quorums if its accept quorum does not fit its engine or its number of nodes.
+
+    This is for settings that were taken from another cluster.
+    """
     try:
         check_accept_quorum(settings)
     except InvalidInput:
@@ -362,7 +383,11 @@ def with_fitting_quorum(settings: Settings) -> Settings:
 
 
 def check_name(name: str) -> str:
-    """A cluster name is a file name of at most 64 plain characters. Raises: InvalidInput."""
+    """A cluster name is a file name of at most 64 plain characters.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if not isinstance(name, str) or not _NAME.match(name):
         raise InvalidInput(
             f"cluster name {name!r}: use at most 64 letters, digits, '-', '_' and '.', starting with a letter or digit"
@@ -418,7 +443,10 @@ def place_of(directory: Path | str) -> str:
 def socket_directory(cluster_directory: Path, group: str = "") -> Path:
     """Create and return a short directory for the sockets of one cluster, open to its owner and its `group`.
 
-    Raises: PathTooLong, InvalidInput (it belongs to another user), OSError.
+    Raises:
+        PathTooLong: A socket path is too long for the operating system.
+        InvalidInput: It belongs to another user.
+        OSError: A system call failed.
     """
     refusals: list[Exception] = []
     paths = _socket_directories(cluster_directory)
@@ -477,7 +505,12 @@ def owns_sockets(cluster_directory: Path, sockets: Path | str) -> bool:
 
 
 def make_socket_directory(directory: Path, group: str) -> None:
-    """Create a socket directory for the owner and a group, if any. Raises: InvalidInput, OSError."""
+    """Create a socket directory for the owner and a group, if any.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        OSError: A system call failed.
+    """
     if not group:
         make_private(directory)
         return
@@ -491,7 +524,11 @@ def make_socket_directory(directory: Path, group: str) -> None:
 
 
 def make_private(directory: Path) -> None:
-    """Create a socket directory and its parent with mode 0700. Raises: InvalidInput, if another user owns them."""
+    """Create a socket directory and its parent with mode 0700.
+
+    Raises:
+        InvalidInput: If another user owns them.
+    """
     for part in (directory.parent, directory):
         part.mkdir(mode=0o700, parents=True, exist_ok=True)
         info = part.stat()
@@ -513,7 +550,12 @@ def _encode(spec: ClusterSpec) -> bytes:
 
 
 def _decode(text: str) -> ClusterSpec:
-    """Reverse `_encode`. Raises: msgspec.MsgspecError, TypeError."""
+    """Reverse `_encode`.
+
+    Raises:
+        msgspec.MsgspecError: The data is malformed.
+        TypeError: A value has the wrong type.
+    """
     spec = msgspec.json.decode(text, type=ClusterSpec)
     changed_limits = msgspec.convert(msgspec.json.decode(text).get("changed_limits", {}), dict[str, int])
     return spec.with_settings(msgspec.structs.replace(spec.settings, **changed_limits))
@@ -523,7 +565,13 @@ def decode_text(raw: bytes) -> str:
     """Text of a file that people edit: UTF-8, or what its byte-order mark names, which editors on Windows write. Its
     lines end with a newline, whatever ended them.
 
-    >>> decode_text("\ufeffnodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
+    >>> decode_text("﻿nodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
+    ('nodes = 5', 'nodes = 5')
+
+    Raises:
+        UnicodeDecodeError: The bytes are not valid in that encoding.
+
+    >>> decode_text("﻿nodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
     ('nodes = 5', 'nodes = 5')
 
     Raises: UnicodeDecodeError.
@@ -538,7 +586,11 @@ def save_spec(spec: ClusterSpec) -> None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Replace a file atomically, and sync it and its directory. Raises: OSError."""
+    """Replace a file atomically, and sync it and its directory.
+
+    Raises:
+        OSError: A system call failed.
+    """
     temporary = path.with_suffix(".tmp")
     with open(temporary, "wb") as file:
         file.write(content)
@@ -550,7 +602,11 @@ def write_durably(path: Path, content: bytes) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a directory durable. Raises: OSError."""
+    """Make the names in a directory durable.
+
+    Raises:
+        OSError: A system call failed.
+    """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         platform.sync(descriptor)
@@ -559,7 +615,13 @@ def sync_directory(directory: Path) -> None:
 
 
 def load_spec(directory: Path | str) -> ClusterSpec:
-    """Read `cluster.json`. Raises: NotRunning (no such cluster), FormatTooNew, InvalidInput (damaged, or not ours)."""
+    """Read `cluster.json`.
+
+    Raises:
+        NotRunning: No such cluster.
+        FormatTooNew: The data was written by a newer version of zcluster.
+        InvalidInput: Damaged, or not ours.
+    """
     path = Path(directory) / "cluster.json"
     try:
         raw = path.read_bytes()
