@@ -116,14 +116,23 @@ class App:
         return f"{self.program} -c {shlex.quote(self.name)}" if needed else self.program
 
     def cluster(self) -> Cluster:
-        """A handle on the chosen cluster, which may be stopped. Raises: NotRunning (there is none), InvalidInput."""
+        """A handle on the chosen cluster, which may be stopped.
+
+        Raises:
+            NotRunning: There is none.
+            InvalidInput: The input is invalid.
+        """
         from zcluster.admin.cluster import Cluster
         from zcluster.api import find_directory
 
         return Cluster(find_directory(self.cluster_given))
 
     def cluster_with_files(self, action: str) -> Cluster:
-        """Like `cluster`, for an `action` that reads logs or data. Raises: NoPermission, for a member of its group."""
+        """Like `cluster`, for an `action` that reads logs or data.
+
+        Raises:
+            NoPermission: Raised for a member of its group.
+        """
         from zcluster.system.guests import require_files
 
         cluster = self.cluster()
@@ -135,7 +144,9 @@ class App:
 
         Args:
             waits_for: what, for people who have to wait for it (see `notice`); default: an answer.
-        Raises: NotRunning (there is none, or it is stopped).
+
+        Raises:
+            NotRunning: There is none, or it is stopped.
         """
         from zcluster.errors import NotRunning
 
@@ -147,7 +158,12 @@ class App:
         return cluster
 
     def connect(self, waits_for: str = "", *, workers: bool = False) -> Client:
-        """A client of the chosen cluster. Raises: NotRunning; Conflict, if `workers` are needed and it has none."""
+        """A client of the chosen cluster.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+            Conflict: If `workers` are needed and it has none.
+        """
         cluster = self.running_cluster(waits_for)
         if workers:
             self.require_workers(cluster, "tasks")
@@ -155,7 +171,7 @@ class App:
         return cluster.connect()
 
     def require_workers(self, cluster: Cluster, work: str) -> None:
-        """Raises: Conflict, if the cluster has no workers to run `work`."""
+        """Raise `Conflict` if the cluster has no workers to run `work`."""
         from zcluster.errors import Conflict
 
         if cluster.spec.settings.workers == 0:
@@ -269,7 +285,11 @@ class App:
         return not self.yes and not self.json and sys.stdin is not None and sys.stdin.isatty()
 
     def confirm(self, question: str) -> None:
-        """Ask on a terminal; --yes, and anything that is no terminal, means yes. Raises: click.Abort."""
+        """Ask for confirmation on a terminal. With --yes, or without a terminal, the answer is yes.
+
+        Raises:
+            click.Abort: The user has declined.
+        """
         if self.can_ask:
             self.clear_transient()
             click.confirm(escape(question), abort=True, err=True)
@@ -287,10 +307,13 @@ pass_app = click.make_pass_decorator(App)
 
 # -- detecting a closed output ----------------------------------------------------------------------------------------
 def pause(seconds: float) -> None:
-    """Sleep for this many seconds. Raises: BrokenPipeError, as soon as the pipe, socket or terminal of stdout closes.
+    """Sleep for this many seconds.
 
     In `logs -f | grep -q WORD`, grep exits at the first match, but a writer learns that only at its next write, which
     may never come. Commands that follow or refresh therefore sleep here.
+
+    Raises:
+        BrokenPipeError: Raised as soon as the pipe, socket or terminal of stdout closes.
     """
     try:
         output = sys.stdout.fileno()
@@ -307,7 +330,11 @@ def check_reader() -> None:
 
 
 def close_when_unread(close: Callable[[], None]) -> Event:
-    """Call `close` from a thread when standard output loses its reader. Returns: an event that is set then."""
+    """Call `close` from a thread when standard output loses its reader.
+
+    Returns:
+        An event that is set then.
+    """
     from threading import Event, Thread
 
     unread = Event()

@@ -32,11 +32,14 @@ def apps(app: App) -> None:
 
 
 def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
+    """Yield a module's headline, and then a labelled line for each of its details that is not empty."""
     from zcluster.cli.job_controls import relative_text
 
     facts = [deployed.state, f"deployed {relative_text(deployed.deployed_ms / 1000)}"]
-    facts += [f"pid {deployed.pid}"] if deployed.pid else []
-    facts += [plural(deployed.restarts, "restart")] if deployed.restarts else []
+    if deployed.pid:
+        facts.append(f"pid {deployed.pid}")
+    if deployed.restarts:
+        facts.append(plural(deployed.restarts, "restart"))
     yield f"{deployed.module}: {', '.join(facts)}"
     rows = [("error", deployed.error), ("directory", deployed.directory), ("python", deployed.python)]
     if deployed.restart_pending:
@@ -45,15 +48,18 @@ def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
         rows.append(("problem", "that Python has been removed; deploy the module again with another"))
     if deployed.state == "inactive":
         rows.append(("problem", f"only the original of this cluster ran it. To deploy it here, see: {command} status"))
-    rows += [("env file", deployed.env_file), *(("job", name) for name in deployed.functions[:JOBS_SHOWN_MAX])]
-    if (hidden := len(deployed.functions) - JOBS_SHOWN_MAX) > 0:
+    rows.append(("env file", deployed.env_file))
+    rows += [("job", name) for name in deployed.functions[:JOBS_SHOWN_MAX]]
+    hidden = len(deployed.functions) - JOBS_SHOWN_MAX
+    if hidden > 0:
         rows.append(("job", f"and {hidden:,} more; --json lists all"))
     details = {service.name: service for service in deployed.service_details}
     for name in deployed.services:
         service = details.get(name)
-        rows += (
-            [("service", _service_text(service)), ("  problem", service.problem)] if service else [("service", name)]
-        )
+        if service:
+            rows += [("service", _service_text(service)), ("  problem", service.problem)]
+        else:
+            rows.append(("service", name))
     for consumer in deployed.consumers:
         rows += [("consumer", _consumer_text(consumer)), ("  problem", consumer.problem)]
         rows.append(("  last error", consumer.last_error))
@@ -62,7 +68,8 @@ def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
 
 def _service_text(service: ServiceStatus) -> str:
     facts = [service.state]
-    facts += [] if service.replicas is None else [plural(service.replicas, "replica")]
+    if service.replicas is not None:
+        facts.append(plural(service.replicas, "replica"))
     counts = {"error": service.errors, "restart": service.restarts}
     facts += [plural(count, noun) for noun, count in counts.items() if count]
     return f"{service.name}: {', '.join(facts)}"
@@ -73,6 +80,8 @@ def _consumer_text(consumer: ConsumerInfo) -> str:
     facts.append(f"lag {count_text(consumer.lag)}")
     if consumer.dead_letter_count:
         facts.append(f"{plural(consumer.dead_letter_count, 'dead letter')} in {consumer.dead_letters}")
-    facts += [plural(consumer.failures, "failure")] if consumer.failures else []
-    facts += [plural(consumer.restarts, "restart")] if consumer.restarts else []
+    if consumer.failures:
+        facts.append(plural(consumer.failures, "failure"))
+    if consumer.restarts:
+        facts.append(plural(consumer.restarts, "restart"))
     return f"{consumer.name} ({consumer.function}): {', '.join(facts)}"

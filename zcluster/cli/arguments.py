@@ -32,7 +32,10 @@ DURATION_S_MAX: Final = 100 * 365 * _UNITS_S["d"]
 
 
 def parse_duration(text: str) -> float:
-    """Seconds. Without a unit the number means seconds. Raises: ValueError.
+    """Parse a duration into seconds. A number without a unit means seconds.
+
+    Raises:
+        ValueError: The text is not a valid duration.
 
     >>> parse_duration("500ms"), parse_duration("1.5m"), parse_duration("3"), parse_duration("1d12h")
     (0.5, 90.0, 3.0, 129600.0)
@@ -47,7 +50,10 @@ def parse_duration(text: str) -> float:
 
 
 def parse_size(text: str) -> int:
-    """Bytes. Units are powers of 1024, however they are spelt. Raises: ValueError.
+    """Parse a size into bytes. Units are powers of 1024, however they are spelt.
+
+    Raises:
+        ValueError: The text is not a valid size.
 
     >>> parse_size("4096"), parse_size("512M"), parse_size("1.5GiB"), parse_size("2 kb")
     (4096, 536870912, 1610612736, 2048)
@@ -76,7 +82,10 @@ DURATION: Final = Duration()
 
 
 def parse_moment(text: str) -> datetime:
-    """Parse an ISO 8601 date or time. Without a UTC offset it is local time. Raises: ValueError.
+    """Parse an ISO 8601 date or time. Without a UTC offset it is local time.
+
+    Raises:
+        ValueError: The text is not a valid date or time.
 
     >>> parse_moment("2030-01-31T09:00+01:00").timestamp()
     1896076800.0
@@ -179,7 +188,11 @@ def take_output(ctx: click.Context, _: click.Parameter, file: Path | None) -> Pa
 
 
 def write_text(path: Path, text: str) -> None:
-    """Raises: OSError."""
+    """Write text to a file, or to standard output if the path is `-`.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     if path == STREAM:
         click.echo(text, nl=False)
     else:

@@ -221,7 +221,11 @@ def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: in
 def _compare_policies(
     app: App, given: dict[str, Any], chosen: tuple[str, ...], workers: int | None, directory: str = "."
 ) -> int:
-    """Measure the chosen policies, whose modules are in `directory`, and compare them. Returns: the exit code."""
+    """Measure the chosen policies, whose modules are in `directory`, and compare them.
+
+    Returns:
+        The exit code.
+    """
     from zcluster.admin.directory import check_balance
     from zcluster.bench import balancing, check_objectives
     from zcluster.bench.report import progress_line
@@ -311,10 +315,13 @@ def _announce(app: App, header: str, load: Load) -> OnProgress:
 
 
 def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
-    """Run, report, judge. Returns: the exit code. Everything that can be wrong with the options is found first.
+    """Run, report, judge.
 
     Args:
         work: of `bench kv`; None: `bench tasks`.
+
+    Returns:
+        The exit code. Everything that can be wrong with the options is found first.
     """
     from zcluster.bench import check_objectives, header, run_kv, run_tasks, table, to_json
     from zcluster.bench.workload import kv_settings, task_settings
@@ -330,7 +337,11 @@ def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
 
 
 def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
-    """Parse the options that all loads share. Raises: InvalidInput, for any invalid option."""
+    """Parse the options that all loads share.
+
+    Raises:
+        InvalidInput: Raised for any invalid option.
+    """
     from zcluster.bench import parse_objective
     from zcluster.bench.loops import Load
 
@@ -348,7 +359,9 @@ def _conclude(
 
     Args:
         runs: every run with its name, which is empty for the running cluster.
-    Returns: the exit code.
+
+    Returns:
+        The exit code.
     """
     if given["slo"]:
         encoded["slo"] = {"objectives": [part.strip() for text in given["slo"] for part in text.split(",")]}
@@ -429,7 +442,11 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
 
 
 def plan_engines(engine: str, given: dict[str, Any], load: Load, work: KvWork) -> Plan:
-    """Raises: InvalidInput."""
+    """Build the plan of a benchmark on temporary clusters from the command's options.
+
+    Raises:
+        InvalidInput: An option is invalid.
+    """
     from zcluster.bench.engines import make_plan
 
     return make_plan(
@@ -492,7 +509,11 @@ class Outcome(NamedTuple):
 
 
 def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outcome:
-    """Run, show what there is, judge it. Raises: what ended it before there was anything to show."""
+    """Run, show what there is, judge it.
+
+    Raises:
+        Exception: What ended it before there was anything to show.
+    """
     from zcluster.bench import check_objectives
     from zcluster.bench.engines import both_to_json, run_rounds, to_json_of
     from zcluster.errors import Error

@@ -45,7 +45,11 @@ def distinct_values(ctx: click.Context, parameter: click.Parameter, given: Itera
 
 
 def check_belongs_together(app: App, is_temporary: bool, given: Mapping[str, Any]) -> None:
-    """Raises: click.UsageError, for -c with temporary clusters, or for their options with the running cluster."""
+    """Refuse a mix of options for the running cluster and for temporary clusters.
+
+    Raises:
+        click.UsageError: -c is given with temporary clusters, or one of their options with the running cluster.
+    """
     if not is_temporary:
         for name, option in OF_PRIVATE_CLUSTERS.items():
             if given.get(name) not in (None, ()):

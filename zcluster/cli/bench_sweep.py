@@ -113,7 +113,12 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
 
 
 def _understood_steps(what: str, given: dict[str, Any]) -> tuple[Load, KvWork | None]:
-    """Return each step's load, and the work of `kv`, or None for tasks. Raises: click.UsageError, InvalidInput."""
+    """Return each step's load, and the work of `kv`, or None for tasks.
+
+    Raises:
+        click.UsageError: The options do not fit together.
+        InvalidInput: An option is invalid.
+    """
     from zcluster.bench.loops import Load
     from zcluster.bench.workload import KvWork
 
@@ -131,7 +136,12 @@ def _understood_steps(what: str, given: dict[str, Any]) -> tuple[Load, KvWork | 
 
 
 def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> Plan | None:
-    """Return the plan for temporary clusters, or None for the running one. Raises: click.UsageError, InvalidInput."""
+    """Return the plan for temporary clusters, or None for the running one.
+
+    Raises:
+        click.UsageError: The options do not fit together.
+        InvalidInput: An option is invalid.
+    """
     from zcluster.admin.directory import check_balance
     from zcluster.bench.variants import Plan, make_variants
     from zcluster.config import ENGINES

@@ -124,7 +124,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
 
 
 def _start(app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool) -> Cluster:
-    """Start or find it, and tell."""
+    """Start the cluster unless it is running, and print the steps and the summary."""
     began = time.monotonic()
     app.transient(f'   starting cluster "{app.name}" …')
     from zcluster.admin import lifecycle
@@ -144,10 +144,12 @@ def _tell_of_group(app: App, cluster: Cluster) -> None:
     from zcluster.base.permissions import closed_parent
 
     spec = cluster.spec
-    if not (group := spec.settings.group):
+    group = spec.settings.group
+    if not group:
         return
     app.say(f"the members of group {group} may connect, and can run code as this user")
-    if closed := closed_parent(spec.path, group) or closed_parent(Path(spec.socket_directory), group):
+    closed = closed_parent(spec.path, group) or closed_parent(Path(spec.socket_directory), group)
+    if closed:
         app.say(f"warning: they may not enter {closed}; change its mode, or move ZCLUSTER_HOME out of it")
 
 
@@ -182,14 +184,15 @@ def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tupl
 
 
 class StepReporter:
-    """Each step of `lifecycle.up` as a line; see `Cluster.wait_healthy`."""
+    """The progress callback of `lifecycle.up`. It prints a line for each step: nodes, leader, workers."""
 
     def __init__(self, app: App) -> None:
         self._app = app
         self._found = False
 
     def __call__(self, event: str, facts: dict[str, Any]) -> None:
-        app, seconds = self._app, facts.get("seconds")
+        app = self._app
+        seconds = facts.get("seconds")
         if event == "found":
             self._found = True
             app.transient(f'   cluster "{app.name}" is running; waiting until it is ready …')
@@ -212,8 +215,10 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     app.clear_transient()
     if app.quiet:
         return
-    quorum = f" · accept quorum {report['accept_quorum']}" if report["accept_quorum"] else ""
-    engine = f"{report['engine']}{quorum} · durability {report['durability']}"
+    engine = report["engine"]
+    if report["accept_quorum"]:
+        engine += f" · accept quorum {report['accept_quorum']}"
+    engine += f" · durability {report['durability']}"
     if report["already_running"]:
         done = (("started", "started again"), ("resumed", "resumed"))
         changes = [f"{' '.join(report[key])} {what}" for key, what in done if report[key]]
@@ -244,8 +249,11 @@ def _is_in_service(cluster: Cluster) -> bool:
 
 
 def _short(path: str) -> str:
+    """Abbreviate the user's home directory as `~`."""
     home = os.path.expanduser("~")
-    return "~" + path[len(home) :] if home != "/" and path.startswith(home + "/") else path
+    if home != "/" and path.startswith(home + "/"):
+        return "~" + path.removeprefix(home)
+    return path
 
 
 @verb("down")
@@ -292,14 +300,27 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
             continue
         app.clear_transient()
         done.append({"cluster": name, "was_running": ran, "purged": purge and existed})
-        what = "stopped" if ran else "was not running" if existed else "does not exist"
-        kept = "; its data was removed" if purge and existed else "; its data is kept" if ran else ""
-        app.say(f'Cluster "{name}" {what}{kept}')
+        app.say(f'Cluster "{name}" {_result_text(ran=ran, existed=existed, purge=purge)}')
     if every and not names:
         app.say("There is no cluster" if purge else "No cluster is running")
     app.emit({"clusters": done} if every else done[0])
     if failed is not None:
         ctx.exit(failed.exit_code)
+
+
+def _result_text(*, ran: bool, existed: bool, purge: bool) -> str:
+    """Say what `down` has done to a cluster and its data."""
+    if ran:
+        text = "stopped"
+    elif existed:
+        text = "was not running"
+    else:
+        text = "does not exist"
+    if purge and existed:
+        return f"{text}; its data was removed"
+    if ran:
+        return f"{text}; its data is kept"
+    return text
 
 
 @verb("stop")
@@ -319,8 +340,12 @@ def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     cluster = app.running_cluster(f"{selector} to stop")
     names = cluster.stop(selector, timeout=timeout)
     down = [name for name in names if name in cluster.nodes]  # the others are restarted at once
-    again = "" if len(down) == len(cluster.nodes) else " ".join(down)
-    app.say(f"stopped {' '.join(names)}" + (f"; start again: {app.command} start {again}".rstrip() if down else ""))
+    message = f"stopped {' '.join(names)}"
+    if down:
+        message += f"; start again: {app.command} start"
+        if len(down) != len(cluster.nodes):
+            message += f" {' '.join(down)}"
+    app.say(message)
     if any(name.startswith("jobs.") for name in names):
         app.say(f"the supervisor starts job runners again at once; to keep them stopped: {app.command} jobs undeploy")
     app.emit({"cluster": cluster.name, "stopped": names})
@@ -386,9 +411,14 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
     from zcluster.base.problems import text
 
     confirm_evictions(app, cluster, nodes, workers)
-    nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()
-    changes = [] if nodes is None else [f"{nodes_before} → {plural(nodes, 'node')}"]
-    changes += [] if workers is None else [f"{workers_before} → {plural(workers, 'worker')} per node"]
+    nodes_before = len(cluster.nodes)
+    workers_before = cluster.spec.settings.workers
+    began = time.monotonic()
+    changes = []
+    if nodes is not None:
+        changes.append(f"{nodes_before} → {plural(nodes, 'node')}")
+    if workers is not None:
+        changes.append(f"{workers_before} → {plural(workers, 'worker')} per node")
     change = ", ".join(changes)
     told: set[str] = set()
 
@@ -421,7 +451,11 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
 
 
 def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
-    """Name the actors whose workers are about to be removed, and ask on a terminal. Raises: click.Abort."""
+    """Name the actors whose workers are about to be removed, and ask on a terminal.
+
+    Raises:
+        click.Abort: The user has declined.
+    """
     from zcluster.config import make_settings
     from zcluster.status import overview
     from zcluster.text.escaping import escape

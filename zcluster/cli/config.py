@@ -142,7 +142,11 @@ def set_setting(app: App, name: str, text: str) -> None:
 
 
 def _confirm(app: App, cluster: Cluster, name: str, value: Any) -> None:
-    """Ask on a terminal before a change that ends tasks or actors. Raises: click.Abort."""
+    """Ask on a terminal before a change that ends tasks or actors.
+
+    Raises:
+        click.Abort: The user has declined.
+    """
     from zcluster.cli.clusters import confirm_evictions
 
     if name in BY_SCALING:

@@ -125,7 +125,11 @@ class _Job:
         self._margin_s = min(END_S, ttl / 10)
 
     def run(self, cluster_name: str, environment: dict[str, str], timeout: float | None) -> int:
-        """Returns: the command's exit code. Raises: LeaseExpired, if the lock was lost."""
+        """Run the command under the lock, and return its exit code.
+
+        Raises:
+            LeaseExpired: The lock was lost.
+        """
         from zcluster.cli.tied import kill_descendants
         from zcluster.errors import LeaseExpired
 

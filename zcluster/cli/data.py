@@ -97,7 +97,11 @@ def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float
 
 
 def parse_consistency(text: str) -> Any:
-    """Parse `linearizable`, `lease`, `eventual` or `bounded:50ms` for `kv.get`. Raises: InvalidInput."""
+    """Parse `linearizable`, `lease`, `eventual` or `bounded:50ms` for `kv.get`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     from zcluster.errors import InvalidInput
 
     if text in ("linearizable", "lease", "eventual"):
@@ -154,7 +158,11 @@ def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> Non
 
 
 def _why_late(app: App, late: Timeout) -> Error:
-    """Explain a read's timeout from the cluster's status, which the client lacks. Returns: NoQuorum, or `late`."""
+    """Explain a read's timeout from the cluster's status, which the client lacks.
+
+    Returns:
+        NoQuorum, or `late`.
+    """
     from zcluster.errors import Error, NoQuorum
     from zcluster.status.judge import may_have_quorum
     from zcluster.status.records import NO_QUORUM

@@ -100,7 +100,11 @@ class Writer(threading.Thread):
             self.reached.set()
 
     def wait(self, timeout_s: float) -> bool:
-        """Until the next milestone. Raises: whatever ended the writer."""
+        """Until the next milestone.
+
+        Raises:
+            Exception: Whatever ended the writer.
+        """
         reached = self.reached.wait(timeout_s)
         if self.failure is not None:
             raise self.failure
@@ -199,7 +203,11 @@ def _often(story: Story) -> str:
 
 
 def _write(app: App, client: Client, counts: Counter[str], story: Story) -> dict[str, bytes]:
-    """Store the most frequent words. Returns: what is in the store now."""
+    """Store the most frequent words.
+
+    Returns:
+        What is in the store now.
+    """
     began = time.monotonic()
     written = {f"demo/word/{word}": str(count).encode() for word, count in counts.most_common(WORDS_KEPT)}
 

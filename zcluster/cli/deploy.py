@@ -30,19 +30,22 @@ NOTE_CHARACTERS_MAX: Final = 100
 RESERVED_MAX: Final = 256
 GRACE_S_MAX: Final = 86_400
 DEPLOY_FIELDS: Final = (
-    *(
-        "module",
-        "functions",
-        "services",
-        "consumers",
-        "retiring",
-        "serving",
-        "warnings",
-        "workers",
-        "max_jobs",
-        "grace_s",
-    ),
-    *("name", "pid", "state", "directory", "env_file", "deployed_ms"),
+    "module",
+    "functions",
+    "services",
+    "consumers",
+    "retiring",
+    "serving",
+    "warnings",
+    "workers",
+    "max_jobs",
+    "grace_s",
+    "name",
+    "pid",
+    "state",
+    "directory",
+    "env_file",
+    "deployed_ms",
 )
 
 env_file_option = click.option(
@@ -82,8 +85,14 @@ def _contents_text(declared: Declared) -> str:
         "service": [f"service {name}" for name in declared.services],
         "consumer": [f"consumer {one.name}" for one in declared.consumers],
     }
-    listed = ((kind, len(names), ", ".join(names)) for kind, names in kinds.items() if names)
-    return ", ".join(text if len(text) <= NOTE_CHARACTERS_MAX else plural(count, kind) for kind, count, text in listed)
+    parts = []
+    for kind, names in kinds.items():
+        listed = ", ".join(names)
+        if len(listed) > NOTE_CHARACTERS_MAX:
+            parts.append(plural(len(names), kind))
+        elif names:
+            parts.append(listed)
+    return ", ".join(parts)
 
 
 @verb("deploy")
@@ -181,24 +190,29 @@ def deploy(
 
 
 def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) -> None:
+    """Print what was deployed, how it differs from the module's previous deployment, and any warnings."""
     import msgspec
 
     from zcluster.system.deployments import Declared
 
     declared = msgspec.convert(runner, Declared)
     app.say(escape(f"Deployed {runner['module']}: {_contents_text(declared)}"))
-    if previous is not None and (dropped := sorted(previous.declared.exclusive() - declared.exclusive())):
-        app.say(escape(f"It no longer has: {', '.join(dropped)}"))
-    if previous is not None and previous.directory != runner["directory"]:
-        app.say(escape(f"It replaces the deploy from {previous.directory}"))
-    if previous is not None and previous.python and previous.python != runner["python"]:
-        app.say(escape(f"It now runs on {runner['python']}, no longer on {previous.python}; --python chooses another"))
+    if previous is not None:
+        dropped = sorted(previous.declared.exclusive() - declared.exclusive())
+        if dropped:
+            app.say(escape(f"It no longer has: {', '.join(dropped)}"))
+        if previous.directory != runner["directory"]:
+            app.say(escape(f"It replaces the deploy from {previous.directory}"))
+        python = runner["python"]
+        if previous.python and previous.python != python:
+            app.say(escape(f"It now runs on {python}, no longer on {previous.python}; --python chooses another"))
     if runner["env_file"] is not None:
         app.say(escape(f"Environment file: {runner['env_file']}"))
         file = Path(runner["env_file"])
         if previous and file.is_relative_to(previous.directory) and not file.is_relative_to(runner["directory"]):
             app.say("That file is in the previous deploy's directory; before you delete it, deploy with --env-file")
-    if settings := _settings_text(runner):
+    settings = _settings_text(runner)
+    if settings:
         app.say(escape(f"Settings: {settings}"))
     for warning in runner["warnings"]:
         app.say(escape(warning))
@@ -211,8 +225,10 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
     from zcluster.system.deployments import GRACE_S
 
     options = [f"--workers {queue}={count}" for queue, count in runner["workers"].items()]
-    options += [f"--max-jobs {runner['max_jobs']}"] if runner["max_jobs"] else []
-    options += [f"--grace {runner['grace_s']:g}s"] if runner["grace_s"] != GRACE_S else []
+    if runner["max_jobs"]:
+        options.append(f"--max-jobs {runner['max_jobs']}")
+    if runner["grace_s"] != GRACE_S:
+        options.append(f"--grace {runner['grace_s']:g}s")
     return " ".join(options)
 
 
@@ -254,6 +270,7 @@ def run(
 def _run_in_foreground(
     app: App, module: str, env_file: Path | None, workers: Mapping[str, int], max_jobs: int | None, reload: bool
 ) -> None:
+    """Run a module's job runner in this process until a signal. With `reload`, start again after each edit."""
     import msgspec
 
     from zcluster.admin import job_program, job_runner
@@ -265,7 +282,9 @@ def _run_in_foreground(
 
     cluster = app.running_cluster()
     app.clear_transient()
-    reloader = Reloader([] if env_file is None else [os.path.abspath(env_file)]) if reload else None
+    reloader = None
+    if reload:
+        reloader = Reloader([] if env_file is None else [os.path.abspath(env_file)])
     output = sys.stdout
     with redirect_stdout(sys.stderr if app.json else output), ExitStack() as opened:
         try:
@@ -283,14 +302,18 @@ def _run_in_foreground(
             opened.close()
             text = f"{error}\n{job_runner.import_traceback(error)}".rstrip()
             if reloader is None:
-                raise InvalidInput(text) if isinstance(error, InvalidInput) else error from error.__cause__
+                if isinstance(error, InvalidInput):
+                    raise InvalidInput(text) from error.__cause__
+                raise error from error.__cause__
             app.say(f"{escape_lines(text)}\nWaiting for a source file to change")
             reloader.add_error(error)
             reloader.restart(reloader.wait())
         for warning in warnings:
             app.say(escape(warning))
-        ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
-        signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
+        stop_signals = [signal.SIGINT, signal.SIGTERM]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it
+            stop_signals.append(signal.SIGHUP)
+        signals = job_runner.Signals(stop_signals)
         with runner:
             runner.start()
             runner.wait_ready(START_S)
@@ -325,4 +348,6 @@ def _follow(app: App, runner: Application, signals: Signals, reloader: Reloader 
             app.say(f"Waiting for {plural(runner.jobs.running, 'running job')}; press Ctrl-C again to interrupt")
         elif runner.parts:
             app.say("Waiting for the calls and batches in hand; press Ctrl-C again to interrupt")
-    return [] if is_signalled else changed
+    if is_signalled:
+        return []
+    return changed

@@ -171,7 +171,11 @@ def check_settings() -> Finding:
 
 
 def _new_settings() -> tuple[Settings, list[str]]:
-    """The settings of a new cluster, and where they come from. Raises: InvalidInput."""
+    """The settings of a new cluster, and where they come from.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     from zcluster.cli.settings import gather
     from zcluster.config import check_accept_quorum, make_settings
 

@@ -32,7 +32,11 @@ def _terminate(number: int, frame: object) -> None:
 
 
 def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
-    """Start a cluster and stay. A signal, whenever it comes, stops the cluster. Raises: NotRunning, after a crash."""
+    """Start a cluster and stay. A signal, whenever it comes, stops the cluster.
+
+    Raises:
+        NotRunning: Raised after a crash.
+    """
     keep()
     with on_termination(_terminate):
         try:
@@ -76,7 +80,11 @@ def _stay(app: App, cluster: Cluster) -> None:
 
 
 def _supervise(cluster: Cluster) -> str:
-    """Replace a supervisor that has died. Returns: why no node can run any more; empty while one can."""
+    """Replace a supervisor that has died.
+
+    Returns:
+        Why no node can run any more; empty while one can.
+    """
     from zcluster.errors import Error
 
     with suppress(Error):  # it is stopping at this moment: the next check knows more

@@ -67,7 +67,8 @@ def events(app: App, follow: bool, count: int) -> None:
     if follower is not None:
         try:
             for batch in follower.lines():
-                _show_event(app, [event for line in batch if (event := parse(line.text)) is not None], teller)
+                parsed = [parse(line.text) for line in batch]
+                _show_event(app, [event for event in parsed if event is not None], teller)
         except KeyboardInterrupt:  # the normal way to stop: a JSON reader must not get an error among the events
             sys.exit(INTERRUPTED)
 
@@ -117,52 +118,77 @@ def _term(event: Event) -> str:
 
 
 def _started(event: Event) -> str:
-    return "started" + (f", pid {event['pid']}" if event.get("pid") else "")
+    if event.get("pid"):
+        return f"started, pid {event['pid']}"
+    return "started"
 
 
 def _replica_started(event: Event) -> str:
-    damage = event.get("damage")
     text = f"replica ready, incarnation {event['incarnation']}, log up to {event['last_index']}"
-    return text + (f"; damaged: {damage}" if damage else "")
+    if event.get("damage"):
+        text += f"; damaged: {event['damage']}"
+    return text
 
 
 def _resumed(event: Event) -> str:
     paused_ms = event.get("paused_ms")
-    return "resumed" if paused_ms is None else f"resumed, after {paused_ms / 1000:.3f} s"
+    if paused_ms is None:
+        return "resumed"
+    return f"resumed, after {paused_ms / 1000:.3f} s"
+
+
+def _leads(event: Event) -> str:
+    """Return `leads term 5`, or `proposes under ballot 7.2`."""
+    if event[_ENGINE] == words.PAXOS:
+        return f"proposes under {_term(event)}"
+    return f"leads {_term(event)}"
 
 
 def _leader(event: Event) -> str:
-    leads = "proposes under" if event[_ENGINE] == words.PAXOS else "leads"
-    text = f"{'serves again in' if event.get('resumed') else leads} {_term(event)}"
+    text = _leads(event)
+    if event.get("resumed"):
+        text = f"serves again in {_term(event)}"
     previous = event.get("previous")
     if previous is not None:
-        text += f" after {'itself' if previous == event.get('node') else previous}"
+        if previous == event.get("node"):
+            previous = "itself"
+        text += f" after {previous}"
         if event.get("since_exit_ms") is not None:
             text += f", which exited {event['since_exit_ms']:.1f} ms earlier"
-    outage = event.get("without_service_ms")
-    return text if outage is None else f"{text}; at most {outage:.1f} ms without service"
+    outage_ms = event.get("without_service_ms")
+    if outage_ms is not None:
+        text += f"; at most {outage_ms:.1f} ms without service"
+    return text
 
 
 def _stepped_down(event: Event) -> str:
-    text = f"no longer {'proposes under' if event[_ENGINE] == words.PAXOS else 'leads'} {_term(event)}"
-    unserved = event.get("unserved_ms")
-    return text if unserved is None else f"{text}; it had not served for {unserved:.1f} ms"
+    text = f"no longer {_leads(event)}"
+    unserved_ms = event.get("unserved_ms")
+    if unserved_ms is not None:
+        text += f"; it had not served for {unserved_ms:.1f} ms"
+    return text
 
 
 def _membership(event: Event) -> str:
-    voters, learners = sorted(event["voters"]), sorted(event.get("learners") or [])  # not by replica id
-    return f"members: {_value(voters)}" + (f"; learners: {_value(learners)}" if learners else "")
+    text = f"members: {_value(sorted(event['voters']))}"  # by name, not by replica id
+    if event.get("learners"):
+        text += f"; learners: {_value(sorted(event['learners']))}"
+    return text
 
 
 # -- faults of the network --------------------------------------------------------------------------------------------
 def _until(event: Event) -> str:
     seconds = event.get("seconds")
-    return f", for {seconds:g} s" if seconds is not None else ""
+    if seconds is None:
+        return ""
+    return f", for {seconds:g} s"
 
 
 def _whom(event: Event) -> str:
-    """Whose fault, where the line does not begin with it."""
-    return "" if event.get("node") else f"{_value(event['nodes'])} "
+    """Name the nodes that a fault affects, unless the event's line already begins with its one node."""
+    if event.get("node"):
+        return ""
+    return f"{_value(event['nodes'])} "
 
 
 def _partition(event: Event) -> str:
@@ -172,24 +198,35 @@ def _partition(event: Event) -> str:
 def _slow(event: Event) -> str:
     delay_ms = event["delay_ms"]
     whom = _whom(event)
-    return f"fault: {whom}slow, {delay_ms:g} ms each way{_until(event)}" if delay_ms else f"{whom}no longer slow"
+    if not delay_ms:
+        return f"{whom}no longer slow"
+    return f"fault: {whom}slow, {delay_ms:g} ms each way{_until(event)}"
 
 
 def _flaky(event: Event) -> str:
     shares = [(event["loss"], "lost"), (event["duplicate"], "twice")]
     parts = [f"{100 * share:g}% {what}" for share, what in shares if share]
     whom = _whom(event)
-    return f"fault: {whom}flaky, {', '.join(parts)}{_until(event)}" if parts else f"{whom}no longer flaky"
+    if not parts:
+        return f"{whom}no longer flaky"
+    return f"fault: {whom}flaky, {', '.join(parts)}{_until(event)}"
 
 
 def _heal(event: Event) -> str:
     untold = event.get("untold")
-    return f"the network is healed, but {_value(untold)} could not be reached" if untold else "the network is healed"
+    if untold:
+        return f"the network is healed, but {_value(untold)} could not be reached"
+    return "the network is healed"
 
 
 def _network_over(event: Event) -> str:
     left = event["left"]
-    now = f"{left} more remain{'s' * (left == 1)}" if left else "no network faults remain"
+    if not left:
+        now = "no network faults remain"
+    elif left == 1:
+        now = f"{left} more remains"
+    else:
+        now = f"{left} more remain"
     return f"a network fault ended because {event['why']}; {now}"
 
 
@@ -204,12 +241,15 @@ def _chaos_fault(event: Event) -> str:
 
 def _chaos_measured(event: Event) -> str:
     text = f"chaos {event['number']}: {event['without_write_ms']:,.0f} ms without an acknowledged write"
-    return text + (f"; {event['problem']}" if event.get("problem") else "")
+    if event.get("problem"):
+        text += f"; {event['problem']}"
+    return text
 
 
 def _chaos_ended(event: Event) -> str:
     text = f"chaos ended: {event['faults']} faults in {event['seconds']:.1f} s"
-    text += f", {event['stopped']}" if event.get("stopped") else ""
+    if event.get("stopped"):
+        text += f", {event['stopped']}"
     text += f"; the client history is {event['verdict'].replace('_', ' ')}, {event['operations']:,} operations"
     problems = event.get("problems") or []
     return "; ".join([text, *problems])
@@ -305,7 +345,11 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
 
 
 class Teller:
-    """Events as lines: wall clock, seconds since the event before, who, what. `engine`: whose words it uses."""
+    """Formats consecutive events as lines: the time, the seconds since the previous event, the process, a sentence.
+
+    Args:
+        engine: chooses between the vocabularies of Raft and Paxos.
+    """
 
     def __init__(self, engine: str = words.RAFT) -> None:
         self._engine = engine
@@ -314,7 +358,8 @@ class Teller:
     def line(self, event: Event) -> str:
         ms = event["time_ms"]
         clock = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(ms / 1000)) + f".{ms % 1000:03d}"
-        now, gap = event.get("monotonic_ns"), ""
+        now = event.get("monotonic_ns")
+        gap = ""
         if type(now) is not int:
             now = None
         elif self._before is not None and now >= self._before:
@@ -359,7 +404,11 @@ def logs(app: App, nodes: tuple[str, ...], follow: bool, count: int) -> None:
 
 
 def log_files(cluster: Cluster, names: Iterable[str]) -> dict[str, Path]:
-    """Process -> its log. A node stands for its replica and its workers; no names: everything. Raises: InvalidInput."""
+    """Return the log file of each named process, or of all. A node stands for its replica and its workers.
+
+    Raises:
+        InvalidInput: A name is neither a process nor a selector.
+    """
     directory = cluster.directory / "logs"
     spec = cluster.spec
     of_node = {node.name: [node.name, *spec.worker_names(node.name)] for node in spec.nodes}
@@ -375,7 +424,7 @@ def log_files(cluster: Cluster, names: Iterable[str]) -> dict[str, Path]:
 
 
 def print_lines(app: App, lines: Iterable[Line]) -> None:
-    """`n1.w1 | text`, a colour a process."""
+    """Print lines as `n1.w1 | text`, with a fixed colour for each process."""
     for line in lines:
         color = _PALETTE[sum(line.process.encode()) % len(_PALETTE)]
         app.show(styled(f"{line.process:<10}", color) + "| " + line.text)
@@ -395,7 +444,7 @@ class Line(NamedTuple):
 
 
 def tail(path: Path, count: int) -> list[bytes]:
-    """The last `count` lines of a file without their ends; none if it cannot be read."""
+    """Return the last `count` lines of a file, without line endings. An unreadable file has none."""
     if count <= 0:
         return []
     try:
@@ -413,17 +462,18 @@ def tail(path: Path, count: int) -> list[bytes]:
 
 
 def recent(files: Mapping[str, Path], count: int) -> list[Line]:
-    """The last `count` lines of all files together; a rotated file's predecessor (`.1`) fills up what is missing."""
+    """Return the last `count` lines of all files, merged by time. A short file is filled up from its `.1` file."""
     stamped: list[tuple[bytes, int, Line]] = []
     for process, path in files.items():
         lines = tail(path, count)
         if len(lines) < count:
             lines = tail(path.with_name(path.name + ".1"), count - len(lines)) + lines
-        times = [found[0] if (found := _TIME.match(line)) else None for line in lines]
+        times = [_TIME.match(line) for line in lines]
         # Lines before the first time belong to a line that was cut off above, so they are older than all that follow.
         stamp = b"" if any(times) else _last_written(path)
         for line, found_time in zip(lines, times, strict=True):
-            stamp = found_time or stamp
+            if found_time:
+                stamp = found_time[0]
             stamped.append((stamp, len(stamped), Line(process, line.decode(errors="replace"))))
     stamped.sort(key=lambda entry: entry[:2])
     return [line for _, _, line in stamped][-count:] if count > 0 else []
@@ -454,7 +504,7 @@ class Follower:
                 self._positions[process] = (0, 0)
 
     def poll(self) -> list[Line]:
-        """Complete lines that were added since the last call."""
+        """Return the complete lines that were added since the last call."""
         added: list[Line] = []
         for process, path in self._files.items():
             try:
@@ -465,7 +515,9 @@ class Follower:
                         offset = 0
                     file.seek(offset)
                     data = file.read(LINE_BYTES_MAX)
-                    complete = data.rfind(b"\n") + 1 or (len(data) if len(data) == LINE_BYTES_MAX else 0)
+                    complete = data.rfind(b"\n") + 1
+                    if not complete and len(data) == LINE_BYTES_MAX:  # an overlong line is shown in pieces
+                        complete = len(data)
                     self._positions[process] = (found.st_ino, offset + complete)
                     added += [Line(process, t.decode(errors="replace")) for t in data[:complete].splitlines()]
             except OSError:

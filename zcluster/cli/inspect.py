@@ -60,10 +60,8 @@ def inspect(app: App, node: str, count: int) -> None:
     lines = recent(log_files(cluster, [name]), count)
     app.emit({"cluster": cluster.name, **plain(inspection), "events": events, "lines": plain(lines)})
     if not app.json:
-        shown = [*describe(inspection), *_last(inspection.engine, events)]
-        shown += [
-            f"{'Logs' if not i else '':<{_LABEL_WIDTH}}{line.process} | {line.text}" for i, line in enumerate(lines)
-        ]
+        shown = [*describe(inspection), *_event_lines(inspection.engine, events)]
+        shown += _with_label("Logs", [f"{line.process} | {line.text}" for line in lines])
         app.show("\n".join(escape(line, keep="\t") for line in shown))
 
 
@@ -72,7 +70,7 @@ def _show_reading(app: App, done: int, size: int) -> None:
 
 
 def _one_node(cluster: Cluster, selector: str) -> str:
-    """Raises: InvalidInput (no node, or several)."""
+    """Return the node that a selector matches. Raise `InvalidInput` if it matches none, or several."""
     from zcluster.errors import InvalidInput
 
     names = cluster.resolve(selector)
@@ -83,7 +81,7 @@ def _one_node(cluster: Cluster, selector: str) -> str:
 
 
 def _events_of(cluster: Cluster, name: str, count: int) -> list[Event]:
-    """The last ones about the node or one of its processes."""
+    """Return the last `count` events about the node or one of its processes."""
     from zcluster.events import read
 
     mine = [event for event in read(cluster.directory) if _about(event).partition(".")[0] == name]
@@ -94,17 +92,33 @@ def _about(event: Event) -> str:
     return str(event.get("node") or event.get("process") or "")
 
 
-def _last(engine: str, events: list[Event]) -> list[str]:
+def _event_lines(engine: str, events: list[Event]) -> list[str]:
     from zcluster.cli.history import Teller
 
     teller = Teller(engine)
-    return [f"{'Events' if not i else '':<{_LABEL_WIDTH}}{teller.line(event)}" for i, event in enumerate(events)]
+    return _with_label("Events", [teller.line(event) for event in events])
+
+
+def _with_label(label: str, texts: list[str]) -> list[str]:
+    """Indent the lines of one topic, and put its label in front of the first."""
+    lines = []
+    for text in texts:
+        lines.append(f"{label:<{_LABEL_WIDTH}}{text}")
+        label = ""
+    return lines
 
 
 def describe(inspection: Inspection) -> list[str]:
-    """Format an inspection, one line per topic."""
-    node, data, engine, reply = inspection.node, inspection.data, inspection.engine, inspection.node.reply
-    since = f"up {age_text(node.usage.uptime_seconds)}" if node.usage else node.down.text if node.down else None
+    """Format an inspection, topic by topic. A topic has rows, a row has parts, and empty ones are left out."""
+    node = inspection.node
+    data = inspection.data
+    engine = inspection.engine
+    reply = node.reply
+    since = None
+    if node.usage:
+        since = f"up {age_text(node.usage.uptime_seconds)}"
+    elif node.down:
+        since = node.down.text
     subjects: dict[str, Sequence[Sequence[str | None]]] = {
         node.name: [[words.role_word(engine, node.role), since]],
         "Process": [_process(inspection)],
@@ -122,17 +136,17 @@ def describe(inspection: Inspection) -> list[str]:
     }
     lines = []
     for subject, rows in subjects.items():
-        label = subject
-        for row in rows:
-            if text := " · ".join(part for part in row if part):
-                lines.append(f"{label:<{_LABEL_WIDTH}}{text}")
-                label = ""
+        texts = [" · ".join(filter(None, row)) for row in rows]
+        lines += _with_label(subject, [text for text in texts if text])
     return lines
 
 
 def _process(inspection: Inspection) -> list[str]:
-    node, usage, incarnation = inspection.node, inspection.node.usage, inspection.incarnation
-    parts = [f"replica {node.replica_id}", f"incarnation {incarnation}" if incarnation else ""]
+    node = inspection.node
+    usage = node.usage
+    parts = [f"replica {node.replica_id}"]
+    if inspection.incarnation:
+        parts.append(f"incarnation {inspection.incarnation}")
     if usage is None:
         return parts
     began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() - usage.uptime_seconds))
@@ -147,7 +161,9 @@ def _process(inspection: Inspection) -> list[str]:
 
 
 def _consensus(inspection: Inspection) -> list[str]:
-    node, engine, vote = inspection.node, inspection.engine, inspection.vote
+    node = inspection.node
+    engine = inspection.engine
+    vote = inspection.vote
     voted = ""
     if vote is not None and engine == words.PAXOS:
         voted = f"promised {words.term_text(engine, vote.term)}"
@@ -166,11 +182,13 @@ def _consensus(inspection: Inspection) -> list[str]:
 
 def _members(inspection: Inspection, reply: NodeReply) -> list[str]:
     members = inspection.members
-    return [
-        f"voters {' '.join(members.voters)}",
-        f"learners {' '.join(members.learners)}" if members.learners else "",
-        f"since entry {reply.configuration_index:,}{'' if reply.change_committed else ', not committed yet'}",
-    ]
+    parts = [f"voters {' '.join(members.voters)}"]
+    if members.learners:
+        parts.append(f"learners {' '.join(members.learners)}")
+    since = f"since entry {reply.configuration_index:,}"
+    if not reply.change_committed:
+        since += ", not committed yet"
+    return [*parts, since]
 
 
 def _follower(leader: NodeReply, follower: Follower) -> str:
@@ -180,7 +198,9 @@ def _follower(leader: NodeReply, follower: Follower) -> str:
 
 
 def _log(inspection: Inspection) -> list[str]:
-    log, entries, ended = inspection.data.log, "", ""
+    log = inspection.data.log
+    entries = ""
+    ended = ""
     if isinstance(log.first_index, int) and isinstance(log.last_index, int):
         is_empty = log.last_index < log.first_index
         entries = "no entries" if is_empty else f"entries {log.first_index:,} to {log.last_index:,}"
@@ -191,7 +211,8 @@ def _log(inspection: Inspection) -> list[str]:
 
 def _checkpoint(engine: str, checkpoint: CheckpointFile) -> str:
     verdict = {True: ", intact", False: ", DAMAGED", None: ""}[checkpoint.sound]
-    term, age = words.term_phrase(engine, checkpoint.term), age_text(checkpoint.age_seconds)
+    term = words.term_phrase(engine, checkpoint.term)
+    age = age_text(checkpoint.age_seconds)
     return f"{checkpoint.index:,} ({term}), {size_text(checkpoint.bytes)}, {age} old{verdict}"
 
 
@@ -200,23 +221,29 @@ def _files(files: StoredSegments | SegmentFiles) -> list[str]:
         files = SegmentFiles(count=files.count, bytes=files.bytes, damaged=files.damaged or 0)
     if not files.count and not files.fetching and not files.damaged:
         return []
-    return [
-        plural(files.count, "segment"),
-        size_text(files.bytes),
-        f"{size_text(files.unwritten_bytes)} being written" if files.unwritten_bytes else "",
-        f"fetching {files.fetching:,} ({size_text(files.fetching_bytes)})" if files.fetching else "",
-        f"{files.damaged:,} DAMAGED" if files.damaged else "",
-        f"{files.lost:,} intact on no node" if files.lost else "",
-        "the disk is nearly full" if files.disk_is_low else "",
-        files.failure or "",
-    ]
+    parts = [plural(files.count, "segment"), size_text(files.bytes)]
+    if files.unwritten_bytes:
+        parts.append(f"{size_text(files.unwritten_bytes)} being written")
+    if files.fetching:
+        parts.append(f"fetching {files.fetching:,} ({size_text(files.fetching_bytes)})")
+    if files.damaged:
+        parts.append(f"{files.damaged:,} DAMAGED")
+    if files.lost:
+        parts.append(f"{files.lost:,} intact on no node")
+    if files.disk_is_low:
+        parts.append("the disk is nearly full")
+    if files.failure:
+        parts.append(files.failure)
+    return parts
 
 
 def _disk(inspection: Inspection) -> list[str]:
-    durability, reply = f"durability {inspection.durability}", inspection.node.reply
+    durability = f"durability {inspection.durability}"
+    reply = inspection.node.reply
     if reply is None:
         return [durability, inspection.directory]
-    last_ms, max_ms = reply.last_sync_us / 1000, reply.max_sync_us / 1000
+    last_ms = reply.last_sync_us / 1000
+    max_ms = reply.max_sync_us / 1000
     return [
         durability,
         f"{reply.syncs:,} syncs: the last took {last_ms:.1f} ms, the longest {max_ms:.1f} ms",
@@ -226,14 +253,16 @@ def _disk(inspection: Inspection) -> list[str]:
 
 
 def _fault(fault: FaultRule) -> str:
-    details = [
-        f"{fault.delay_ms:g} ms" if fault.delay_ms else "",
-        f"{fault.loss:.0%} lost" if fault.loss else "",
-        f"{fault.duplicate:.0%} twice" if fault.duplicate else "",
-        f"{fault.seconds_left:.0f}s left" if fault.seconds_left is not None else "",
-    ]
-    whom = f"{fault.direction}, {fault.peer or 'all peers'}"
-    return " · ".join([f"{fault.kind} ({whom})", *(text for text in details if text)])
+    parts = [f"{fault.kind} ({fault.direction}, {fault.peer or 'all peers'})"]
+    if fault.delay_ms:
+        parts.append(f"{fault.delay_ms:g} ms")
+    if fault.loss:
+        parts.append(f"{fault.loss:.0%} lost")
+    if fault.duplicate:
+        parts.append(f"{fault.duplicate:.0%} twice")
+    if fault.seconds_left is not None:
+        parts.append(f"{fault.seconds_left:.0f}s left")
+    return " · ".join(parts)
 
 
 # -- verify -----------------------------------------------------------------------------------------------------------
@@ -262,7 +291,12 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     seconds = time.monotonic() - began
     app.clear_transient()
     missing = verification.missing
-    app.outcome = CHECK_FAILED if not (verification.equal and verification.intact) else DEGRADED if missing else 0
+    if not (verification.equal and verification.intact):
+        app.outcome = CHECK_FAILED
+    elif missing:
+        app.outcome = DEGRADED
+    else:
+        app.outcome = 0
     app.emit({"cluster": cluster.name, **plain(verification), "seconds": round(seconds, 3)})
     rows = [
         [name, digest, "DIFFERS" if name in verification.odd else ""] for name, digest in verification.digests.items()
@@ -288,6 +322,12 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
 
 def _check_text(check: FileCheck) -> str:
     text = f"read {check.checked:,} of {plural(check.files, 'stream segment')}, {size_text(check.checked_bytes)}"
-    if bad := check.unrepaired + check.lost:
-        return f"{text}; {bad:,} DAMAGED: {' '.join(check.names)}{' …' if bad > len(check.names) else ''}"
-    return f"{text}; {check.damaged:,} damaged and repaired" if check.damaged else f"{text}; intact"
+    bad = check.unrepaired + check.lost
+    if bad:
+        names = " ".join(check.names)
+        if bad > len(check.names):
+            names += " …"
+        return f"{text}; {bad:,} DAMAGED: {names}"
+    if check.damaged:
+        return f"{text}; {check.damaged:,} damaged and repaired"
+    return f"{text}; intact"

@@ -29,12 +29,18 @@ keyword_option = click.option(
 
 # -- shared with the other `jobs` commands ----------------------------------------------------------------------------
 def relative_text(epoch_seconds: float) -> str:
+    """Format a time relative to now, such as "in 5m" or "2h ago"."""
     ahead_s = epoch_seconds - time.time()
-    return f"in {age_text(ahead_s)}" if ahead_s > 0 else f"{age_text(-ahead_s)} ago"
+    if ahead_s > 0:
+        return f"in {age_text(ahead_s)}"
+    return f"{age_text(-ahead_s)} ago"
 
 
 def moment_text(epoch_seconds: float | None) -> str:
-    return "-" if epoch_seconds is None else f"{time_text(epoch_seconds)} ({relative_text(epoch_seconds)})"
+    """Format a time as a date, followed by its distance from now."""
+    if epoch_seconds is None:
+        return "-"
+    return f"{time_text(epoch_seconds)} ({relative_text(epoch_seconds)})"
 
 
 def parse_call(arguments: Sequence[str], keywords: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
@@ -56,19 +62,34 @@ def _parse_one(text: str) -> Any:
 
 
 def is_deployed(client: Client, queue: str, function: str) -> bool:
-    runners = [runner for info in client.jobs.queues() if info.name == queue for runner in info.runners]
-    return any(function in runner.functions for runner in runners)
+    """Return whether a job runner of the queue has the function."""
+    for info in client.jobs.queues():
+        if info.name == queue and any(function in runner.functions for runner in info.runners):
+            return True
+    return False
 
 
 def change_all(app: App, done: str, state: str, scope: dict[str, Any], change: Callable[..., int]) -> int:
-    """Confirm and make a call of `purge` or `cancel_all`, with its progress. `done` is the word for success."""
-    places = {"queue": " in queue {}", "function": " of {}", "older_than": " that are older than {}"}
-    texts = scope | {"older_than": scope["older_than"] and age_text(scope["older_than"])}
-    where = "".join(text.format(texts[name]) for name, text in places.items() if texts[name])
+    """Ask for confirmation, then purge or cancel many jobs and show the progress. Return the number of jobs.
+
+    Args:
+        done: the word for success, such as "purged".
+        scope: the filters `queue`, `function` and `older_than`, which are passed to `change`.
+    """
+    where = ""
+    if scope["queue"]:
+        where += f" in queue {scope['queue']}"
+    if scope["function"]:
+        where += f" of {scope['function']}"
+    if scope["older_than"]:
+        where += f" that are older than {age_text(scope['older_than'])}"
     app.confirm(f"All {state} jobs{where} will be {done}. Go on?")
     count = change(**scope, progress=lambda count: app.transient(f"   {plural(count, 'job')} {done} …"))
     app.clear_transient()
-    app.say(escape(f"{done.capitalize()} {plural(count, 'job')}" if count else f"no {state} jobs{where}"))
+    if count:
+        app.say(escape(f"{done.capitalize()} {plural(count, 'job')}"))
+    else:
+        app.say(escape(f"no {state} jobs{where}"))
     return count
 
 
@@ -82,9 +103,10 @@ def pause(app: App, queue: str) -> None:
         known = [info.name for info in client.jobs.queues()]
         is_changed = client.jobs.pause(queue)
     app.emit({"queue": queue, "paused": True, "changed": is_changed})
-    app.say(
-        f"Paused {queue}; to go on: {app.command} jobs resume {queue}" if is_changed else f"{queue} was paused already"
-    )
+    if is_changed:
+        app.say(f"Paused {queue}; to go on: {app.command} jobs resume {queue}")
+    else:
+        app.say(f"{queue} was paused already")
     if queue not in known:
         app.say(f"warning: {queue} has no jobs and no job runner; the queues in use are: {', '.join(known) or 'none'}")
 
@@ -98,8 +120,12 @@ def resume(app: App, queue: str) -> None:
         is_changed = client.jobs.resume(queue)
         others = [] if is_changed else [info.name for info in client.jobs.queues() if info.paused]
     app.emit({"queue": queue, "paused": False, "changed": is_changed})
-    hint = f"; paused are: {', '.join(others)}" if others else ""
-    app.say(f"Resumed {queue}" if is_changed else f"{queue} was not paused{hint}")
+    if is_changed:
+        app.say(f"Resumed {queue}")
+    elif others:
+        app.say(f"{queue} was not paused; paused are: {', '.join(others)}")
+    else:
+        app.say(f"{queue} was not paused")
 
 
 @verb("purge")
@@ -146,7 +172,8 @@ def schedule(
     args, kwargs = parse_call(arguments, keywords)
     if (timing["cron"] is None) == (timing["every"] is None):
         raise click.UsageError("give either --cron or --every")
-    if clashes := sorted(kwargs.keys() & timing.keys()):
+    clashes = sorted(kwargs.keys() & timing.keys())
+    if clashes:
         raise click.UsageError(f"a schedule cannot pass the keyword {clashes[0]}; give it as a positional argument")
     with app.connect() as client:
         jobs = client.jobs.options(queue=queue, priority=priority)

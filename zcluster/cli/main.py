@@ -340,7 +340,7 @@ def _checked_against_status(app: App, error: BaseException) -> BaseException:
 
 
 def report_error(app: App, error: BaseException) -> int:
-    """Say what went wrong, as text or as JSON. Returns: the exit code. Raises: SystemExit, as it came."""
+    """Print an error as text or as JSON, and return its exit code. A `SystemExit` is raised again."""
     if isinstance(error, SystemExit):
         raise error
     app.clear_transient()

@@ -60,7 +60,10 @@ _TAKE_SEVERAL: Final = ("--input", "--file")
 
 
 def translate(words: Sequence[str]) -> list[str]:
-    """Rewrite Hadoop's options as ours. Raises: click.UsageError, for one that is not supported.
+    """Rewrite Hadoop's options as ours.
+
+    Raises:
+        click.UsageError: Raised for one that is not supported.
 
     >>> translate(["-input", "a", "b", "-numReduceTasks", "2"])
     ['--input', 'a', '--input', 'b', '--partitions', '2']

@@ -73,13 +73,18 @@ def _is_slip(word: str, name: str) -> bool:
 
 
 def unknown_command(word: str, commands: Collection[str]) -> str:
-    """The message for a word that is none of `commands`."""
+    """Return the error message for a word that is none of `commands`, with a suggestion if there is one."""
+    message = f"no command {_shortened(word)!r}"
     meant = suggest_command(word, commands)
-    return f"no command {_shortened(word)!r}" + (f"; did you mean {meant!r}?" if meant else "")
+    if meant:
+        message += f"; did you mean {meant!r}?"
+    return message
 
 
 def _shortened(word: str) -> str:
-    return word if len(word) <= _SHOWN_MAX else word[:_SHOWN_MAX] + "…"
+    if len(word) <= _SHOWN_MAX:
+        return word
+    return word[:_SHOWN_MAX] + "…"
 
 
 # -- options ----------------------------------------------------------------------------------------------------------
@@ -87,14 +92,14 @@ def check_options(ctx: click.Context, words: Sequence[str]) -> None:
     """Parse a command's words strictly, without acting on them.
 
     Commands that take negative numbers let click ignore unknown options, so this is what refuses all other ones.
-    Raises: click.UsageError.
+
+    Raises:
+        click.UsageError: An option is unknown, or another option stands in place of its value.
     """
-    options = {
-        name: parameter
-        for parameter in ctx.command.get_params(ctx)
-        if isinstance(parameter, click.Option)
-        for name in (*parameter.opts, *parameter.secondary_opts)
-    }
+    options: dict[str, click.Option] = {}
+    for parameter in ctx.command.get_params(ctx):
+        if isinstance(parameter, click.Option):
+            options.update(dict.fromkeys([*parameter.opts, *parameter.secondary_opts], parameter))
     takes_numbers = ctx.ignore_unknown_options
     parser = ctx.command.make_parser(ctx)
     parser.ignore_unknown_options = False
@@ -123,22 +128,39 @@ def _probe(word: str, options: Collection[str], takes_numbers: bool) -> str:
 
 
 def _with_two_dashes(word: str) -> str:
-    return "--" + word.lstrip(_DASHES).partition("=")[0] if word.startswith(tuple(_DASHES)) else word
+    """Rewrite a word that begins with any kind of dash as a long option, without its `=value`."""
+    if not word.startswith(tuple(_DASHES)):
+        return word
+    return "--" + word.lstrip(_DASHES).partition("=")[0]
 
 
 def _unknown_option(name: str, words: Sequence[str], options: Collection[str], takes_data: bool) -> str:
-    """`name`: as click has it; of `-abc` that is one letter."""
+    """Return the error message for an unknown option, with a suggestion if there is one.
+
+    Args:
+        name: the option as click reports it. For `-abc` that is one letter, but the message names the whole word.
+        takes_data: whether the command has arguments that may begin with a dash.
+    """
     from difflib import get_close_matches
 
     typed = [word.partition("=")[0] for word in words]
     if name not in typed:
-        clusters = (word for word in typed if re.match(r"-[^-]", word) and word not in options and name[1] in word)
-        name = name[2:] if name.startswith("--") else next(clusters, name)
+        if name.startswith("--"):
+            name = name[2:]  # `_probe` added these dashes
+        else:
+            short_options = [word for word in typed if re.match(r"-[^-]", word) and word not in options]
+            name = next((word for word in short_options if name[1] in word), name)
     if not takes_data and name[1:2].isdigit():
         return f"a number here cannot be negative: {_shortened(name)}"
     wanted = _with_two_dashes(_shortened(name))
     harmless = [option for option in options if option not in _DESTRUCTIVE_OPTIONS]
     close = [option for option in options if option.startswith("--") and _is_slip(wanted, option)]
     close += get_close_matches(wanted, harmless, n=1, cutoff=0.7)
-    text = f"no option {_shortened(name)!r}" + (f"; did you mean {close[0]}?" if close else ".")
-    return f"{text} Data that begins with a dash goes after `--`" if takes_data else text.removesuffix(".")
+    message = f"no option {_shortened(name)!r}"
+    if close:
+        message += f"; did you mean {close[0]}?"
+    elif takes_data:
+        message += "."
+    if takes_data:
+        message += " Data that begins with a dash goes after `--`"
+    return message

@@ -10,7 +10,11 @@ from zcluster.cli.app import TASK_RAISED, App
 
 
 def show_result(app: App, function: str, result: Any) -> None:
-    """Print a result as `str` does, or as a field of the --json object. Raises: TooLarge."""
+    """Print a result as `str` does, or as a field of the --json object.
+
+    Raises:
+        TooLarge: A size limit is exceeded.
+    """
     from zcluster.errors import TooLarge
 
     digits_max = sys.get_int_max_str_digits()

@@ -11,7 +11,11 @@ class Program:
     """To be made in the main thread, before which nothing may be drawn on the terminal any more."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], output: int | None = None) -> None:
-        """`output`: a descriptor for its standard output, in place of ours. Raises: OSError."""
+        """`output`: a descriptor for its standard output, in place of ours.
+
+        Raises:
+            OSError: A system call failed.
+        """
         self._started: list[subprocess.Popen[bytes]] = []  # a signal may come before it has begun
         for number in (signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup: the program inherits that
@@ -23,7 +27,7 @@ class Program:
             process.send_signal(number)
 
     def wait(self) -> int:
-        """Returns: its exit code; 128 and the number of a signal that has ended it."""
+        """Wait for the program, and return its exit code, or 128 plus the number of the signal that ended it."""
         while True:
             try:
                 code = self._started[0].wait()

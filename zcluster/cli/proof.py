@@ -93,10 +93,11 @@ def sim(
         only=_positions(only),
         core_class=engine_class(engine),
     )
-    number = seeds if seeds is not None else None if span is not None else SEEDS if seed is None else 1
+    number = _seed_count(seeds, seed, span)
     until = float("inf") if span is None else time.monotonic() + span
     count = processes or allowed_processors()
-    count = count if number is None else min(count, number)
+    if number is not None:
+        count = min(count, number)
     progress = _Progress(app, number, until)
     app.transient("   simulating the first seeds …")
     report = run_many(seeds_from(case, number), processes=count, until=until, on_progress=progress.show)
@@ -125,8 +126,19 @@ def sim(
     ctx.exit(app.outcome)
 
 
-def _positions(text: str | None) -> tuple[int, ...] | None:
+def _seed_count(seeds: int | None, seed: int | None, span: float | None) -> int | None:
+    """Return how many seeds to run, given --seeds, --seed and --for. None means as many as fit into the time."""
+    if seeds is not None:
+        return seeds
+    if span is not None:
+        return None
+    if seed is not None:
+        return 1
+    return SEEDS
 
+
+def _positions(text: str | None) -> tuple[int, ...] | None:
+    """Parse the value of --only."""
     if text is None:
         return None
     try:
@@ -136,7 +148,7 @@ def _positions(text: str | None) -> tuple[int, ...] | None:
 
 
 class _Progress:
-    """The line that is drawn over while seeds run."""
+    """The progress bar of a simulation, by the number of seeds or by time."""
 
     def __init__(self, app: App, number: int | None, until: float) -> None:
         self._app = app
@@ -180,8 +192,7 @@ def _show_outcome(app: App, report: Report) -> None:
 
 
 def _explain(app: App, case: Case, found: FailedSeed, faults: str) -> dict[str, Any]:
-    """Find the shortest run that fails alike, show it, say how to see it again."""
-
+    """Shrink a failing run, print it with the command that replays it, and return its fields for --json."""
     from zcluster.sim.prove import RUNS_MAX, shrink
     from zcluster.sim.run import run_case
 
@@ -216,6 +227,7 @@ def _show_trace(app: App, outcome: Outcome, command: str) -> None:
 
 
 def _command(app: App, case: Case, faults: str) -> str:
+    """Return the command line that replays a case."""
     parts = [f"{app.program} sim --engine {case.engine} --seed {case.seed}"]
     if case.nodes:
         parts.append(f"--nodes {case.nodes}")
@@ -230,7 +242,7 @@ def _command(app: App, case: Case, faults: str) -> str:
 
 # -- check ------------------------------------------------------------------------------------------------------------
 HISTORY_MEMORY_SHARE: Final = 1 / 16
-"""Of the machine's memory: the longest history that is read. Checking one takes many times its size."""
+"""The largest history that is read, as a share of the machine's memory. Checking one takes many times its size."""
 LINE_BYTES_MAX: Final = 64 << 20
 VERDICT_CODES: Final = {"linearizable": 0, "not_linearizable": CHECK_FAILED, "undecided": UNDECIDED}
 
@@ -281,7 +293,7 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
 
 
 def read(path: Path) -> list[Operation]:
-    """Raises: InvalidInput, which names the file and, where there is one, the line."""
+    """Read a history, or raise `InvalidInput`, which names the file and the line at fault."""
     from zcluster.checker.history import BadHistory, parse_history
     from zcluster.system.inputs import json_lines
 
@@ -296,8 +308,7 @@ def read(path: Path) -> list[Operation]:
 
 
 def write(path: Path, text: str) -> None:
-    """Raises: InvalidInput."""
-
+    """Write a file, or raise `InvalidInput`."""
     try:
         write_text(path, text)
     except OSError as error:
@@ -441,7 +452,8 @@ def chaos(
     from zcluster.chaos.schedule import DEFAULT_KINDS, parse_kinds
 
     cluster = app.cluster() if dry_run else app.running_cluster()
-    seed = secrets.randbelow(1 << 31) if seed is None else seed
+    if seed is None:
+        seed = secrets.randbelow(1 << 31)
     kinds = parse_kinds(faults) if faults is not None else DEFAULT_KINDS
     watcher = _Watcher(app, span)
     planned = Chaos(
@@ -475,14 +487,22 @@ def _exit_code(outcome: ChaosOutcome, *, unread: bool) -> int:
     """Return the exit code of a chaos run. A violation takes precedence; a closed output is not an error."""
     from zcluster.chaos.run import INTERRUPTED, TAKEN_DOWN
 
-    code = VERDICT_CODES[outcome.verdict.result]
-    codes = {INTERRUPTED: 0 if unread else EXIT_INTERRUPTED, TAKEN_DOWN: NotRunning.exit_code}
-    stopped = codes.get(outcome.stopped, 0)
-    return (code if code == CHECK_FAILED else stopped) or code or (DEGRADED if outcome.problems else 0)
+    verdict_code = VERDICT_CODES[outcome.verdict.result]
+    if verdict_code == CHECK_FAILED:
+        return CHECK_FAILED
+    if outcome.stopped == INTERRUPTED and not unread:
+        return EXIT_INTERRUPTED
+    if outcome.stopped == TAKEN_DOWN:
+        return NotRunning.exit_code
+    if verdict_code:
+        return verdict_code
+    if outcome.problems:
+        return DEGRADED
+    return 0
 
 
 class _Watcher:
-    """Tells people how a run goes on: a line a fault, and one that is drawn over."""
+    """Prints the progress of a chaos run: one line for each fault, and a status line that is redrawn."""
 
     def __init__(self, app: App, span: float) -> None:
         self._app = app
@@ -494,7 +514,7 @@ class _Watcher:
         pass
 
     def tick(self, seconds: float, writes: int, errors: int, now: str) -> None:
-        """Raises: KeyboardInterrupt, as Ctrl-C does, when the reader has gone."""
+        """Redraw the status line. If the output has no reader, end the run with `KeyboardInterrupt`, like Ctrl-C."""
         if not self.unread:
             try:
                 check_reader()
@@ -521,7 +541,9 @@ class _Watcher:
 def done_line(done: Done) -> str:
     text = f"{done.text} for {seconds_text(done.fault.lasts_s)}"
     line = f"{done.fault.number:4d} {done.at_s:8.1f}s  {text:<58} {done.without_write_ms:7,.0f} ms without a write"
-    return line + (f"   ({done.problem})" if done.problem else "")
+    if done.problem:
+        line += f"   ({done.problem})"
+    return line
 
 
 def outcome_lines(outcome: ChaosOutcome) -> list[str]:
@@ -536,7 +558,9 @@ def outcome_lines(outcome: ChaosOutcome) -> list[str]:
         f"longest without a write {outcome.longest_without_write_ms:,.0f} ms"
     ]
     lines += [f"After the faults: {problem}" for problem in outcome.problems]
-    return lines + ([f"History: {outcome.history}"] if outcome.history is not None else [])
+    if outcome.history is not None:
+        lines.append(f"History: {outcome.history}")
+    return lines
 
 
 def _fault_fields(fault: Fault) -> dict[str, Any]:

@@ -90,7 +90,7 @@ def _wrapped(argument: Any) -> Any:
 
 
 def _require_current_release(client: Client, service: str) -> None:
-    """Raises: NotSupported; the store's errors."""
+    """Raise `NotSupported` if the service runs on a release that is too old for this command."""
     from zcluster.errors import NotSupported
     from zcluster.services import records
 
@@ -101,7 +101,12 @@ def _require_current_release(client: Client, service: str) -> None:
 
 
 def _wait(future: ActorFuture[Any], name: str, timeout: float | None) -> Any:
-    """Return the result of a call. Raises: _CallFailed, Timeout."""
+    """Return the result of a call.
+
+    Raises:
+        _CallFailed: The service's call has failed.
+        Timeout: The time limit has passed.
+    """
     from concurrent.futures import CancelledError
 
     from zcluster.errors import Timeout
@@ -121,7 +126,12 @@ def _wait(future: ActorFuture[Any], name: str, timeout: float | None) -> Any:
 
 
 def _read(items: Items[Any], name: str, timeout: float | None) -> Iterator[Any]:
-    """Yield the items of a generator. Raises: _CallFailed, Timeout."""
+    """Yield the items of a generator.
+
+    Raises:
+        _CallFailed: The service's call has failed.
+        Timeout: The time limit has passed.
+    """
     from zcluster.errors import Timeout
 
     while items.wait(timeout):
@@ -148,7 +158,11 @@ def _show(app: App, name: str, result: Any) -> None:
 
 
 def _plain(value: Any) -> Any:
-    """Convert a table, an array or a tensor, whose `str` would leave out most of the numbers. Raises: TypeError."""
+    """Convert a table, an array or a tensor, whose `str` would leave out most of the numbers.
+
+    Raises:
+        TypeError: The value is none of these.
+    """
     if hasattr(value, "to_dict"):
         return value.to_dict()
     if hasattr(value, "tolist"):

@@ -57,7 +57,9 @@ def gather(
         flags: from the command line; None means not given.
         config_file: replaces ./zcluster.toml; it must exist.
         environment, directory: default to the process's own.
-    Raises: InvalidInput, naming the file or variable and the key.
+
+    Raises:
+        InvalidInput: A setting is invalid. The message names the file or variable, and the key.
     """
     environment = os.environ if environment is None else environment
     found: dict[str, Sourced] = {}
@@ -88,7 +90,11 @@ def with_defaults(given: Mapping[str, Sourced]) -> dict[str, Sourced]:
 
 
 def read_file(path: Path, *, required: bool) -> dict[str, Any]:
-    """The settings in a file; an absent one holds none unless `required`. Raises: InvalidInput."""
+    """The settings in a file; an absent one holds none unless `required`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     try:
         with open(path, "rb") as file:
             text = decode_text(read_limited(file, FILE_BYTES_MAX, str(path), "a settings file"))
@@ -174,7 +180,11 @@ def _with_partner(key: str, value: Any, found: Mapping[str, Sourced]) -> dict[st
 
 
 def parse_value(setting: str, text: str) -> Any:
-    """Return the value of a setting that was typed on the command line. Raises: InvalidInput."""
+    """Return the value of a setting that was typed on the command line.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     check_known(setting)
     return _parse(setting, setting, text)
 

@@ -198,7 +198,8 @@ def headline(status: Status) -> tuple[str, str, str]:
             "STOPPED",
             f"{plural(len(nodes), 'node')} · {status.engine} · durability {status.durability}",
         )
-    engine, term = status.engine, max([status.term, *(node.term or 0 for node in nodes)])
+    engine = status.engine
+    term = max([status.term, *(node.term or 0 for node in nodes)])
     parts = [
         f"{up}/{len(nodes)} up",
         "quorum ok" if status.quorum else "no quorum",
@@ -209,16 +210,21 @@ def headline(status: Status) -> tuple[str, str, str]:
 
 
 def titles(engine: str) -> list[str]:
-    """HEADER in the engine's words."""
+    """Return the column titles, with the engine's word for a term."""
     return [words.term_word(engine).upper() if title == "TERM" else title for title in HEADER]
 
 
 def row(node: NodeStatus, engine: str = words.RAFT) -> list[str]:
     """Return the cells of one node, in the order of HEADER."""
-    usage, down = node.usage, node.down
+    if node.down:
+        role = f"✗ {node.down.code}"
+    elif node.repair:
+        role = "repairing"
+    else:
+        role = words.role_word(engine, node.role)
     return [
         node.name,
-        f"✗ {down.code}" if down else "repairing" if node.repair else words.role_word(engine, node.role),
+        role,
         str(node.pid or "-"),
         words.term_text(engine, node.term),
         count_text(node.commit_index),
@@ -226,10 +232,18 @@ def row(node: NodeStatus, engine: str = words.RAFT) -> list[str]:
         "-" if node.role == "leader" else count_text(node.lag),
         count_text(node.checkpoint_index),
         size_text(node.disk_bytes),
-        f"{usage.cpu_percent:.0f}%" if usage else "-",
-        size_text(usage.rss_bytes) if usage else "-",
-        age_text(usage.uptime_seconds) if usage else escape(down.text if down and down.text else "-"),
+        *_usage_cells(node),
     ]
+
+
+def _usage_cells(node: NodeStatus) -> list[str]:
+    """Return the cells CPU, RSS and UP. For a node that is down, UP says why."""
+    usage = node.usage
+    if usage:
+        return [f"{usage.cpu_percent:.0f}%", size_text(usage.rss_bytes), age_text(usage.uptime_seconds)]
+    if node.down and node.down.text:
+        return ["-", "-", escape(node.down.text)]
+    return ["-", "-", "-"]
 
 
 def footer(status: Status, command: str) -> list[str]:
@@ -239,12 +253,12 @@ def footer(status: Status, command: str) -> list[str]:
     lines = []
     draining = [worker.name for worker in status.workers if worker.draining]
     if status.routers:
-        figures = [
-            plural(status.registered_workers, "worker") + (f" ({' '.join(draining)} draining)" if draining else ""),
-            f"{status.queued:,} queued",
-            f"{status.tasks_per_s:,.0f} tasks/s",
-            *([f"balance {status.balance}"] if ":" in status.balance else []),
-        ]
+        workers = plural(status.registered_workers, "worker")
+        if draining:
+            workers += f" ({' '.join(draining)} draining)"
+        figures = [workers, f"{status.queued:,} queued", f"{status.tasks_per_s:,.0f} tasks/s"]
+        if ":" in status.balance:  # a user's own policy
+            figures.append(f"balance {status.balance}")
         lines.append("Router: " + " · ".join(figures))
         if status.queued and status.workers_expected == 0:
             lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
@@ -262,13 +276,16 @@ def footer(status: Status, command: str) -> list[str]:
     if durability != "fsync":
         window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
         lines.append(f"Durability: {durability}: a power failure may lose {window} writes; a process crash loses none")
-    if change := status.change:
+    change = status.change
+    if change:
         lines.append(f"Change: to {plural(change.nodes, 'node')} · {change.text}")
     failures = [f"{node.name} {node.failure}" for node in status.nodes if node.failure]
     lines += [f"Failed: {failure}" for failure in failures]
-    problems = status.problem_details
-    told = [p for p in problems if p.code in _PROBLEMS and (p.code != "workers_missing" or p.facts.get("reason"))]
-    lines += [f"{_PROBLEMS[problem.code]}: {text(problem)}" for problem in told]
+    for problem in status.problem_details:
+        if problem.code == "workers_missing" and not problem.facts.get("reason"):
+            continue
+        if problem.code in _PROBLEMS:
+            lines.append(f"{_PROBLEMS[problem.code]}: {text(problem)}")
     verified = status.verified
     if verified is not None and verified.equal:
         lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
@@ -277,7 +294,9 @@ def footer(status: Status, command: str) -> list[str]:
 
 def _actor_summary(status: Status) -> list[str]:
     states = Counter(actor.state for actor in status.actors)
-    return ["Actors: " + " · ".join(f"{count:,} {state}" for state, count in sorted(states.items()))] if states else []
+    if not states:
+        return []
+    return ["Actors: " + " · ".join(f"{count:,} {state}" for state, count in sorted(states.items()))]
 
 
 def _job_summary(status: Status) -> list[str]:
@@ -310,8 +329,9 @@ def _replicas_text(service: ServiceStatus) -> str:
     """Return the replicas that serve and the declared number or range, as in "1/2" or "1/0-4"."""
     if service.replicas is None:
         return "-"
-    least, most = service.replicas_min, service.replicas_max
-    return f"{service.replicas}/{most}" if least == most else f"{service.replicas}/{least}-{most}"
+    if service.replicas_min == service.replicas_max:
+        return f"{service.replicas}/{service.replicas_max}"
+    return f"{service.replicas}/{service.replicas_min}-{service.replicas_max}"
 
 
 def _latency_text(seconds: float | None) -> str:
@@ -349,8 +369,9 @@ def quorum_lines(status: Status) -> list[str]:
 def network_lines(status: Status) -> list[str]:
     """Describe the injected network faults."""
     broken = [problem for problem in status.problem_details if problem.code.startswith("network_")]
-    left = status.network.seconds_left if broken else None
-    ends = f" ({left:.0f}s left)" if left is not None else ""
+    ends = ""
+    if status.network.seconds_left is not None:
+        ends = f" ({status.network.seconds_left:.0f}s left)"
     return [f"Network: {text(problem)}{ends}" for problem in broken]
 
 
@@ -359,7 +380,9 @@ def _advice(status: Status, command: str) -> list[str]:
 
 
 def table_rows(status: Status) -> list[list[str]]:
-    return [] if status.state == "stopped" else [row(node, status.engine) for node in status.nodes]
+    if status.state == "stopped":
+        return []
+    return [row(node, status.engine) for node in status.nodes]
 
 
 def status_text(status: Status, command: str = "zcluster") -> str:
@@ -406,11 +429,13 @@ def colored(status: Status, columns: int, command: str = "zcluster") -> Group:
 
 
 def labelled(line: str) -> Text:
-    """`Label: text`, the label in bold; a line without one as it is."""
+    """Show the label of a line such as `Label: text` in bold. A line without a label stays plain."""
     from rich.text import Text
 
     label, colon, text = escape(line).partition(": ")
-    return Text.assemble((label + colon, "bold"), text) if label.isalpha() else Text(escape(line))
+    if label.isalpha():
+        return Text.assemble((label + colon, "bold"), text)
+    return Text(escape(line))
 
 
 # -- dashboard --------------------------------------------------------------------------------------------------------

@@ -52,7 +52,11 @@ stream_argument = click.argument("name", metavar="STREAM")
 
 
 def parse_position(text: str) -> Position:
-    """Parse an offset, `start`, `end`, a date, or a duration that counts back from now. Raises: click.BadParameter."""
+    """Parse an offset, `start`, `end`, a date, or a duration that counts back from now.
+
+    Raises:
+        click.BadParameter: The text is none of these.
+    """
     if text == "start":
         return "start"
     if text == "end":
@@ -85,7 +89,7 @@ def _existing(app: App, client: Client, name: str) -> tuple[Stream, StreamInfo]:
 
 
 def _refuse_object(name: str) -> None:
-    """Raises: click.UsageError, for the stream of a replicated object, whose records and snapshots must fit."""
+    """Refuse to change the stream of a replicated object, whose records must match its snapshots."""
     if name.startswith(OBJECTS_PREFIX):
         raise click.UsageError(f"{name!r} holds the calls of a replicated object; it can only be read or deleted")
 
@@ -220,7 +224,12 @@ class Appender:
         self.last: int | None = None
 
     def append(self, lines: Sequence[bytes]) -> None:
-        """Append all of the lines or none. Raises: InvalidInput, and the errors of `Stream.append_all`."""
+        """Append all of the lines or none.
+
+        Raises:
+            InvalidInput: The input is invalid.
+            Exception: The errors of `Stream.append_all`.
+        """
         from zcluster.errors import Error, Unknown
 
         numbered = enumerate(lines, self.count + 1)
@@ -270,7 +279,9 @@ def _standard_input() -> BufferedIOBase:
 def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = False) -> Iterator[list[bytes]]:
     """Yield the lines that have arrived, without waiting for more. `raw`: the input is not taken for text.
 
-    Raises: TooLarge, after all earlier lines. InvalidInput, for text that cannot be split at LF.
+    Raises:
+        TooLarge: Raised after all earlier lines.
+        InvalidInput: Raised for text that cannot be split at LF.
     """
     from zcluster.errors import InvalidInput, TooLarge
 
@@ -370,7 +381,11 @@ def read(
 
 
 def _follow(reader: Reader, timeout: float | None) -> Iterator[Record]:
-    """Yield records until the output loses its reader, and flush it after each. Raises: Timeout."""
+    """Yield records until the output loses its reader, and flush it after each.
+
+    Raises:
+        Timeout: The time limit has passed.
+    """
     close_when_unread(reader.close)
     with suppress(StopIteration):
         while True:

@@ -37,7 +37,11 @@ if TYPE_CHECKING:
 
 
 def load_function(place: str) -> Callable[..., Any]:
-    """The function that `module:name` names; modules of the current directory come first. Raises: InvalidInput."""
+    """The function that `module:name` names; modules of the current directory come first.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     from zcluster.errors import InvalidInput
 
     module_name, colon, path = place.partition(":")
@@ -334,7 +338,7 @@ def _piped_script() -> bytes:
 
 
 def _run(namespace: dict[str, Any], source: bytes) -> bool:
-    """Returns: whether it came to its end; if not, why is on standard error."""
+    """Execute Python source, and return whether it succeeded. An exception is printed on standard error."""
     try:
         exec(compile(source, "<stdin>", "exec", dont_inherit=True), namespace)
     except Exception as error:

@@ -101,7 +101,9 @@ def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int 
     Args:
         keep: takes the lock, uses the keeper, and returns the exit code.
         output: a descriptor for the command's standard output, in place of ours.
-    Returns: the exit code, in the front.
+
+    Returns:
+        The exit code, in the front.
     """
     ignored, front = _ignored_by_caller(), os.getpid()
     awaited = {*PASSED_ON, signal.SIGCHLD} - (ignored - {signal.SIGCHLD})
@@ -204,7 +206,11 @@ class Keeper:
         self._events.put(signal.SIGCHLD)
 
     def start(self, environment: Mapping[str, str]) -> None:
-        """Start the command. Raises: OSError, if it cannot be executed."""
+        """Start the command.
+
+        Raises:
+            OSError: If it cannot be executed.
+        """
         os.setsid()
         self._waits_for_lock = False
         with suppress(ConnectionError):  # a signal has ended it: `wait` reports that
@@ -220,7 +226,9 @@ class Keeper:
         Args:
             seconds_left: how long the lock is certain to last; 0 once it is lost.
             margin_s: the tree gets SIGTERM when less than this is left, and SIGKILL when nothing is.
-        Returns: the exit code, and whether descendants still run.
+
+        Returns:
+            The exit code, and whether descendants still run.
         """
         while self._reap():
             if self._status is not None and self._kill_at is None and self._events.empty():
@@ -246,7 +254,7 @@ class Keeper:
             self._supervise(seconds_left(), margin_s)
 
     def _reap(self) -> bool:
-        """Returns: whether any descendant is left."""
+        """Collect the children that have exited, and return whether any descendant is left."""
         try:
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._command and self._status is None:

@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 
 INTERVAL_S: Final = 1.0
 EVENTS: Final = 8
-"""In a frame that has no height."""
+"""The number of events that are shown when the output is not a terminal."""
 EVENTS_MAX: Final = 200
 ROWS: Final = 10
-"""Of each table in such a frame."""
+"""The number of rows of each table when the output is not a terminal."""
 RUNNING: Final = ("WORKER", "RUNS", "FOR", "TRY", "CLIENT")
 FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL")
 JOB_COUNTS: Final = ("waiting", "running", "done", "failed")
@@ -120,15 +120,22 @@ class Meter:
         self._before: dict[str, tuple[float, float]] = {}
 
     def look(self) -> Activity:
+        """Take a sample, and return the activity since the previous one."""
         from zcluster.admin import inspect as replicas
         from zcluster.events import parse
 
         status = self._cluster.describe()
-        self._note([event for line in self._follower.poll() if (event := parse(line.text)) is not None])
-        revision = replicas.revision(self._cluster, status.leader) if status.leader else None
+        parsed = [parse(line.text) for line in self._follower.poll()]
+        self._note([event for event in parsed if event is not None])
+        revision = None
+        if status.leader:
+            revision = replicas.revision(self._cluster, status.leader)
         for node in status.nodes:
-            if node.usage and (rate := self._rate(f"cpu {node.pid}", node.usage.cpu_seconds)) is not None:
-                node.usage.cpu_percent = round(100 * rate, 1)
+            if not node.usage:
+                continue
+            cpu_share = self._rate(f"cpu {node.pid}", node.usage.cpu_seconds)
+            if cpu_share is not None:
+                node.usage.cpu_percent = round(100 * cpu_share, 1)
         router = RouterReply()
         if status.router is not None:
             with suppress(Degraded):  # the router has just died, and is restarting
@@ -145,7 +152,8 @@ class Meter:
         )
 
     def _measure_function(self, account: FunctionAccount) -> FunctionLoad:
-        name, seconds = account.function, account.seconds + account.running_seconds
+        name = account.function
+        seconds = account.seconds + account.running_seconds
         return FunctionLoad(
             function=name or None,
             runs=account.runs,
@@ -164,7 +172,12 @@ class Meter:
         now = time.monotonic()
         before = self._before.get(name)
         self._before[name] = (now, value)
-        return max(0.0, round((value - before[1]) / (now - before[0]), 3)) if before and now > before[0] else None
+        if before is None:
+            return None
+        time_before, value_before = before
+        if now <= time_before:
+            return None
+        return max(0.0, round((value - value_before) / (now - time_before), 3))
 
 
 # -- the activity as lines --------------------------------------------------------------------------------------------
@@ -174,11 +187,11 @@ def frame(current: Activity, console: Console, command: str) -> Group:
 
     above = Group(colored(current.status, console.width, command), *map(labelled, summary(current)))
     left = console.height - len(console.render_lines(above, pad=False))
-    return Group(above, *(_line(text, is_head) for text, is_head in fill(tables(current), told(current), left)))
+    return Group(above, *(_line(text, is_head) for text, is_head in fill(tables(current), event_lines(current), left)))
 
 
 def _line(text: str, is_head: bool) -> Any:
-    """One line of the terminal, however long it is."""
+    """Return a text that takes one line of the terminal, cut off if it is too long."""
     from rich.text import Text
 
     return Text(text, style="dim" if is_head else "", no_wrap=True, overflow="ellipsis")
@@ -186,11 +199,14 @@ def _line(text: str, is_head: bool) -> Any:
 
 def activity(current: Activity) -> list[str]:
     """Return the lines that `top` adds to a status, for output without a height limit."""
-    lines = [line for table in tables(current) for line in table[: ROWS + 1]]
-    return [*summary(current), *lines, *told(current)]
+    lines = summary(current)
+    for table in tables(current):
+        lines += table[: ROWS + 1]
+    return lines + event_lines(current)
 
 
 def summary(current: Activity) -> list[str]:
+    """Return the lines about the write rate and the elections."""
     lines = []
     if current.writes_per_s is not None:
         lines.append(f"Writes: {current.writes_per_s:,.0f}/s")
@@ -224,8 +240,14 @@ def tables(current: Activity) -> list[list[str]]:
         ]
         for each in sorted(current.functions, key=lambda each: (-(each.workers or 0), -each.seconds))
     ]
-    of_tasks = [plain_table(head, rows) for head, rows in ((RUNNING, running), (FUNCTIONS, functions)) if rows]
-    return [job_table(current.job_functions), *of_tasks] if current.job_functions else of_tasks
+    found = []
+    if current.job_functions:
+        found.append(job_table(current.job_functions))
+    if running:
+        found.append(plain_table(RUNNING, running))
+    if functions:
+        found.append(plain_table(FUNCTIONS, functions))
+    return found
 
 
 def job_table(functions: Sequence[JobFunction]) -> list[str]:
@@ -243,7 +265,7 @@ def job_table(functions: Sequence[JobFunction]) -> list[str]:
     return plain_table(("JOB FUNCTION", *map(str.upper, JOB_COUNTS), "MEAN RUN", "MEAN WAIT", "OLDEST"), rows)
 
 
-def told(current: Activity) -> list[str]:
+def event_lines(current: Activity) -> list[str]:
     from zcluster.cli.history import Teller
 
     teller = Teller(current.status.engine)
@@ -251,7 +273,7 @@ def told(current: Activity) -> list[str]:
 
 
 def fill(tables: Sequence[list[str]], events: Sequence[str], room: int) -> list[tuple[str, bool]]:
-    """(line, whether it is the head of a table): as many of each as have room, the newest events.
+    """Fit the tables and the newest events into `room` lines. Return each line, and whether it is a table's head.
 
     A part that needs less than an equal share leaves the rest to the others. A table without a row is left out.
     """
@@ -261,11 +283,10 @@ def fill(tables: Sequence[list[str]], events: Sequence[str], room: int) -> list[
     for number in sorted(range(len(parts)), key=lambda number: len(parts[number])):
         lines[number] = min(len(parts[number]), left // (len(parts) - len(lines)))
         left -= lines[number]
-    shown = [
-        (line, i == 0)
-        for number, table in enumerate(tables)
-        if lines[number] > 1
-        for i, line in enumerate(table[: lines[number]])
-    ]
+    shown = []
+    for number, table in enumerate(tables):
+        if lines[number] > 1:
+            shown.append((table[0], True))
+            shown += [(row, False) for row in table[1 : lines[number]]]
     count = min(len(events), max(0, room) - len(shown))
     return shown + [(line, False) for line in events[len(events) - count :]]
