@@ -12,7 +12,7 @@ import pytest
 
 import zcluster
 from tests.e2e.browser import Page, needs_browser, open_browser
-from zcluster.cli.history import sentence
+from zcluster.cli.events import sentence
 from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import Language
 

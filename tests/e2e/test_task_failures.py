@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import zcluster
-from zcluster.cli.history import log_files, recent
+from zcluster.cli.logs import log_files, recent
 from zcluster.dashboard.sampler import TaskSampler
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,8 @@ import msgspec
 import zcluster
 from tests.reference_page import code, rows, section
 from zcluster import config, errors, task_errors
-from zcluster.cli import app, main
+from zcluster.cli import main
+from zcluster.cli.shared import app
 
 PACKAGE = Path(zcluster.__file__).parent
 COMMON = {"--cluster", "--json", "--quiet", "--verbose", "--no-color", "--yes", "--help", "--version"}

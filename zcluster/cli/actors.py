@@ -10,9 +10,9 @@ from typing import Final
 
 import click
 
-from zcluster.cli.app import App, pass_app
-from zcluster.cli.data import not_found
 from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.values import not_found
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.status.records import ActorStatus

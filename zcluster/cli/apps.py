@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, plural
 
@@ -33,7 +33,7 @@ def apps(app: App) -> None:
 
 def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
     """Yield a module's headline, and then a labelled line for each of its details that is not empty."""
-    from zcluster.cli.job_controls import relative_text
+    from zcluster.cli.jobs_controls import relative_text
 
     facts = [deployed.state, f"deployed {relative_text(deployed.deployed_ms / 1000)}"]
     if deployed.pid:

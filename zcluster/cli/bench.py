@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, App, check_reader, pass_app
-from zcluster.cli.arguments import DURATION, SHARE, output_option, write_result
 from zcluster.cli.bench_shared import (
     BOTH,
     POLICY_WORKERS,
@@ -27,7 +25,9 @@ from zcluster.cli.bench_shared import (
 )
 from zcluster.cli.bench_sweep import sweep
 from zcluster.cli.main import VerbGroup
-from zcluster.cli.signals import on_termination
+from zcluster.cli.shared.app import CHECK_FAILED, App, check_reader, pass_app
+from zcluster.cli.shared.arguments import DURATION, SHARE, output_option, write_result
+from zcluster.cli.shared.signals import on_termination
 from zcluster.text.engine_words import leader_word
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table, plural

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import App
+from zcluster.cli.shared.app import App
 
 if TYPE_CHECKING:
     from zcluster.bench import Result

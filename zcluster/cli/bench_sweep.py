@@ -7,8 +7,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, App, check_reader, pass_app
-from zcluster.cli.arguments import DURATION, NEW_FILE, output_option, take_output, write_result, write_text
 from zcluster.cli.bench_shared import (
     BOTH,
     POLICY_WORKERS,
@@ -20,6 +18,8 @@ from zcluster.cli.bench_shared import (
     why_nothing,
 )
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import CHECK_FAILED, App, check_reader, pass_app
+from zcluster.cli.shared.arguments import DURATION, NEW_FILE, output_option, take_output, write_result, write_text
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import VerbGroup
-from zcluster.cli.settings import (
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.settings import (
     as_toml,
     check_known,
     cluster_settings,
@@ -147,7 +147,7 @@ def _confirm(app: App, cluster: Cluster, name: str, value: Any) -> None:
     Raises:
         click.Abort: The user has declined.
     """
-    from zcluster.cli.clusters import confirm_evictions
+    from zcluster.cli.scale import confirm_evictions
 
     if name in BY_SCALING:
         counts = {name: value}

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.text import engine_words as words
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def demo(ctx: click.Context, app: App, nodes: int, workers: int, engine: Engine)
 
 
 def _count(app: App, client: Client, story: Story) -> Counter[str]:
-    from zcluster.cli.words import count_words
+    from zcluster.cli.demo_task import count_words
 
     began = time.monotonic()
     files = library_files()

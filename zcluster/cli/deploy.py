@@ -1,4 +1,4 @@
-"""The commands that start and stop applications: `deploy` and `undeploy`, which `jobs` has too, and `jobs run`."""
+"""The commands that start an application: `deploy`, which is also `jobs deploy`, and `jobs run`."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import App, pass_app
-from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import plural, shorten
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
     from zcluster.system.deployments import Declared, Deployment
+
 
 DEFAULT: Final = click.core.ParameterSource.DEFAULT
 NOTE_CHARACTERS_MAX: Final = 100
@@ -232,23 +233,6 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
     return " ".join(options)
 
 
-@verb("undeploy")
-@click.argument("modules", nargs=-1, metavar="[MODULE]...")
-@pass_app
-def undeploy(app: App, modules: tuple[str, ...]) -> None:
-    """Stop the jobs, services and consumers of these modules (default: all), even in a stopped cluster.
-
-    The work in hand finishes. Waiting jobs and records stay until their module is deployed again.
-    """
-    from zcluster.admin.deploy import undeploy as undeploy_modules
-
-    cluster = app.cluster()
-    app.notice("   waiting for the job runners to hand over …")
-    undeployed = undeploy_modules(cluster, modules)
-    app.emit({"cluster": cluster.name, "undeployed": undeployed})
-    app.say(escape(f"Undeployed {', '.join(undeployed)}") if undeployed else "Nothing was deployed")
-
-
 @verb("run")
 @click.argument("module")
 @env_file_option
@@ -276,7 +260,7 @@ def _run_in_foreground(
     from zcluster.admin import job_program, job_runner
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
-    from zcluster.cli.tasks import choose_cluster
+    from zcluster.cli.run import choose_cluster
     from zcluster.errors import Error, InvalidInput
     from zcluster.jobs.runner import START_S
 

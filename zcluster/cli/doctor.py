@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
-from zcluster.cli.signals import on_termination
+from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
+from zcluster.cli.shared.signals import on_termination
 from zcluster.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
 from zcluster.system.mounts import IN_MEMORY, file_system
 from zcluster.text.formatting import size_text
@@ -176,7 +176,7 @@ def _new_settings() -> tuple[Settings, list[str]]:
     Raises:
         InvalidInput: The input is invalid.
     """
-    from zcluster.cli.settings import gather
+    from zcluster.cli.shared.settings import gather
     from zcluster.config import check_accept_quorum, make_settings
 
     given = gather({})

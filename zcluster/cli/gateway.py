@@ -6,8 +6,8 @@ import logging
 
 import click
 
-from zcluster.cli.app import NOT_FOUND, App, pass_app
 from zcluster.cli.main import VerbGroup, verb
+from zcluster.cli.shared.app import NOT_FOUND, App, pass_app
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
 

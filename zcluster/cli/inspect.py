@@ -1,4 +1,4 @@
-"""Verbs that look closely at replicas: inspect, verify.
+"""The `inspect` command, which shows the details of one node, running or not.
 
 n1        leader · up 3m
 Process   pid 41207 · replica 1 · incarnation 4 · since 2026-01-31 12:00:03 · CPU 3% · RSS 42M · 0 restarts
@@ -14,19 +14,20 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, DEGRADED, App, pass_app
-from zcluster.cli.arguments import DURATION, complete_selector
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import complete_selector
 from zcluster.status.inspection import CheckpointFile, Follower, Inspection, StoredSegments
 from zcluster.status.plain import plain
-from zcluster.status.replies import FaultRule, FileCheck, NodeReply, SegmentFiles
+from zcluster.status.replies import FaultRule, NodeReply, SegmentFiles
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, count_text, plain_table, plural, size_text
+from zcluster.text.formatting import age_text, count_text, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.events import Event
+
 
 _LABEL_WIDTH: Final = 13
 
@@ -49,12 +50,12 @@ def inspect(app: App, node: str, count: int) -> None:
     NODE is a name or `leader`. If the node is down or has failed, its files are read, but not changed.
     """
     from zcluster.admin import inspect as replicas
-    from zcluster.cli.history import log_files, recent
+    from zcluster.cli.logs import log_files, recent
 
     cluster = app.cluster_with_files("read its data files")
     app.notice("   waiting for the nodes to answer …")
     name = _one_node(cluster, node)
-    inspection = replicas.inspect(cluster, name, partial(_show_reading, app))
+    inspection = replicas.inspect(cluster, name, partial(show_reading, app))
     app.clear_transient()
     events = _events_of(cluster, name, count)
     lines = recent(log_files(cluster, [name]), count)
@@ -65,7 +66,7 @@ def inspect(app: App, node: str, count: int) -> None:
         app.show("\n".join(escape(line, keep="\t") for line in shown))
 
 
-def _show_reading(app: App, done: int, size: int) -> None:
+def show_reading(app: App, done: int, size: int) -> None:
     app.transient(f"   reading stream segments: {size_text(done)} of {size_text(size)} …")
 
 
@@ -93,7 +94,7 @@ def _about(event: Event) -> str:
 
 
 def _event_lines(engine: str, events: list[Event]) -> list[str]:
-    from zcluster.cli.history import Teller
+    from zcluster.cli.events import Teller
 
     teller = Teller(engine)
     return _with_label("Events", [teller.line(event) for event in events])
@@ -263,71 +264,3 @@ def _fault(fault: FaultRule) -> str:
     if fault.seconds_left is not None:
         parts.append(f"{fault.seconds_left:.0f}s left")
     return " · ".join(parts)
-
-
-# -- verify -----------------------------------------------------------------------------------------------------------
-
-
-@verb("verify")
-@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
-@pass_app
-@click.pass_context
-def verify(ctx: click.Context, app: App, timeout: float) -> None:
-    """Compare the states of all replicas at the same log entry, without downtime.
-
-    Exits 8 if a state differs, and 4 if none differs but some replicas could not be compared. The cluster also runs
-    this check every verify_seconds (600) if there were writes, and `status` shows the result. A difference means a bug
-    in zcluster, or faulty memory or disk: keep a copy of the differing node's data, and replace the node.
-
-    Each node also reads all its stream segments, and fetches those that are damaged or missing from another node. This
-    goes on for as long as it makes progress. Exits 8 if a segment could not be repaired.
-    """
-    from zcluster.admin.inspect import verify as verify_cluster
-
-    cluster = app.running_cluster()
-    began = time.monotonic()
-    app.transient("   comparing …")
-    verification = verify_cluster(cluster, timeout, partial(_show_reading, app))
-    seconds = time.monotonic() - began
-    app.clear_transient()
-    missing = verification.missing
-    if not (verification.equal and verification.intact):
-        app.outcome = CHECK_FAILED
-    elif missing:
-        app.outcome = DEGRADED
-    else:
-        app.outcome = 0
-    app.emit({"cluster": cluster.name, **plain(verification), "seconds": round(seconds, 3)})
-    rows = [
-        [name, digest, "DIFFERS" if name in verification.odd else ""] for name, digest in verification.digests.items()
-    ]
-    rows += [[name, "-", "not compared"] for name in missing if name not in verification.digests]
-    app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {verification.index:,}", ""), rows)))
-    for name, check in verification.files.items():
-        app.show(f"{name}: {_check_text(check)}")
-    if not verification.equal:
-        app.error(f"the states differ: {' '.join(verification.odd)}; see: {app.command} verify --help")
-        ctx.exit(app.outcome)
-    if not verification.intact:
-        app.error(
-            "some stream segments could not be repaired; start the nodes that are down, put the files back from a "
-            "copy, restore a backup, or trim the streams past them"
-        )
-        ctx.exit(app.outcome)
-    if missing:
-        app.say(f"equal, but {' '.join(missing)} could not be compared; see: {app.command} status")
-        ctx.exit(app.outcome)
-    app.step(plural(len(rows), "equal state"), "", seconds)
-
-
-def _check_text(check: FileCheck) -> str:
-    text = f"read {check.checked:,} of {plural(check.files, 'stream segment')}, {size_text(check.checked_bytes)}"
-    bad = check.unrepaired + check.lost
-    if bad:
-        names = " ".join(check.names)
-        if bad > len(check.names):
-            names += " …"
-        return f"{text}; {bad:,} DAMAGED: {names}"
-    if check.damaged:
-        return f"{text}; {check.damaged:,} damaged and repaired"
-    return f"{text}; intact"

@@ -1,4 +1,4 @@
-"""The `jobs` commands: the overview, list, show, enqueue, run-schedule, retry and cancel. See also `job_controls`.
+"""The `jobs` commands: the overview, list, show, enqueue, run-schedule, retry and cancel. See also `jobs_controls`.
 
 QUEUE    WAITING  RUNNING  DONE   FAILED  CANCELLED  RUNNERS
 default  12       3        1,204  1       0          1
@@ -19,10 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
-from zcluster.cli.arguments import DURATION, MOMENT
-from zcluster.cli.deploy import deploy, run, undeploy
-from zcluster.cli.job_controls import (
+from zcluster.cli.deploy import deploy, run
+from zcluster.cli.jobs_controls import (
     COMMANDS,
     change_all,
     function_option,
@@ -34,7 +32,10 @@ from zcluster.cli.job_controls import (
     relative_text,
 )
 from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.cli.shared.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
+from zcluster.cli.shared.arguments import DURATION, MOMENT
 from zcluster.cli.status import job_lines
+from zcluster.cli.undeploy import undeploy
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape

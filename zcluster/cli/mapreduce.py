@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import Verb
-from zcluster.cli.offers import AnyFile
-from zcluster.cli.signals import on_termination
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.completion import AnyFile
+from zcluster.cli.shared.signals import on_termination
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table, plural
 
@@ -142,7 +142,7 @@ def mapreduce(
     zcluster mapreduce --input logs/ --output counts --mapper ./map.py --reducer ./reduce.py
     zcluster mapreduce --input 'logs/*.gz' --output hosts --mapper "cut -d' ' -f1" --reducer 'uniq -c'
     """
-    from zcluster.cli.tied import caller_environment
+    from zcluster.cli.lock_processes import caller_environment
     from zcluster.mapreduce.streaming.properties import REDUCES
     from zcluster.mapreduce.streaming.run import Plan, Request
 

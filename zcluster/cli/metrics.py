@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import click
 
-from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
 
 
 @verb("metrics")

@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import click
 
-from zcluster.cli.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
-from zcluster.cli.arguments import DURATION, parse_duration, parse_moment, parse_size
-from zcluster.cli.data import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.cli.shared.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
+from zcluster.cli.shared.arguments import DURATION, parse_duration, parse_moment, parse_size
+from zcluster.cli.shared.values import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape, escape_lines

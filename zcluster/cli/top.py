@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app, pause
 from zcluster.cli.status import colored, draw_live, labelled, make_console, status_text
 from zcluster.errors import Degraded
 from zcluster.events import Event
@@ -109,7 +109,7 @@ class Meter:
     """Samples a cluster, and computes rates from the growth of its counters between two samples."""
 
     def __init__(self, cluster: Cluster) -> None:
-        from zcluster.cli.history import Follower
+        from zcluster.cli.logs import Follower
         from zcluster.events import FILE, read
 
         self._cluster = cluster
@@ -266,7 +266,7 @@ def job_table(functions: Sequence[JobFunction]) -> list[str]:
 
 
 def event_lines(current: Activity) -> list[str]:
-    from zcluster.cli.history import Teller
+    from zcluster.cli.events import Teller
 
     teller = Teller(current.status.engine)
     return [teller.line(event) for event in current.events]

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zcluster.cli.app import INTERRUPTED, App, close_when_unread, json_line, pass_app
-from zcluster.cli.arguments import DURATION
-from zcluster.cli.data import line_text, value_fields, value_text
 from zcluster.cli.main import LITERAL, verb
+from zcluster.cli.shared.app import INTERRUPTED, App, close_when_unread, json_line, pass_app
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.values import line_text, value_fields, value_text
 
 if TYPE_CHECKING:
     from zcluster.client.kv.watch import Change

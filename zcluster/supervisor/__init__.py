@@ -25,7 +25,7 @@ that a child inherits no state from the supervisor.
 
 To see it at work, follow `zcluster scale 5`:
 
-    1. cli/clusters            `scale`: parses the command
+    1. cli/scale               parses the command
     2. admin/cluster           `Cluster.scale`
     3. admin/access            `Control.call`: one request to the supervisor, its news and its answer
     4. supervisor/requests     `Requests.take`

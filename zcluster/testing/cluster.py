@@ -157,7 +157,7 @@ class ClusterUnderTest(LocalCluster):
 
 
 def _seconds(name: str, span: float | str | None) -> float | None:
-    from zcluster.cli.arguments import parse_duration
+    from zcluster.cli.shared.arguments import parse_duration
 
     if not isinstance(span, str):
         return span

@@ -12,7 +12,8 @@ from zcluster.base import wire
 from zcluster.checker.history import Operation
 from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
-from zcluster.cli.history import Line, log_files, recent, sentence, who
+from zcluster.cli.events import sentence, who
+from zcluster.cli.logs import Line, log_files, recent
 from zcluster.events import Event
 from zcluster.jobs.records import ROOT as JOBS_ROOT
 from zcluster.testing.job_report import jobs_text

@@ -15,7 +15,7 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
 from zcluster.bench.loops import Load, Progress, drive
-from zcluster.cli.app import App, check_reader, pause
+from zcluster.cli.shared.app import App, check_reader, pause
 
 WIPED = "\r"
 """How a line on a terminal begins anew. (The test's runner takes away the escape sequence that wipes it.)"""
@@ -33,7 +33,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
     monkeypatch.setattr(App, "_draw", draw_and_tell)
     monkeypatch.setattr(App, "animates", lambda app: not app.quiet)
-    monkeypatch.setattr("zcluster.cli.app.NOTICE_S", 0)
+    monkeypatch.setattr("zcluster.cli.shared.app.NOTICE_S", 0)
     return event
 
 
@@ -82,7 +82,7 @@ def test_notice_cleared_before_output(run: Run, cluster: FakeCluster, drawn: thr
 def test_no_notice_for_quick_work(
     run: Run, cluster: FakeCluster, drawn: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zcluster.cli.app.NOTICE_S", 3600)
+    monkeypatch.setattr("zcluster.cli.shared.app.NOTICE_S", 3600)
     assert run("put", "k", "v").stderr == "stored, revision 1\n"
     assert not drawn.is_set()
 

@@ -14,9 +14,9 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
 from zcluster.base.problems import ChangeStep
-from zcluster.cli.app import App
-from zcluster.cli.clusters import SERVICE_VARIABLES
-from zcluster.cli.foreground import Terminated
+from zcluster.cli.shared.app import App
+from zcluster.cli.shared.startup import SERVICE_VARIABLES
+from zcluster.cli.up_foreground import Terminated
 from zcluster.errors import Conflict, Timeout
 from zcluster.status.plain import plain
 from zcluster.status.records import Usage
@@ -216,7 +216,7 @@ class Foreground:
 def foreground(up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> Foreground:
     fake = Foreground(up)
     monkeypatch.setattr("zcluster.admin.lifecycle.down", fake.down)
-    monkeypatch.setattr("zcluster.cli.history.Follower", FakeFollower)
+    monkeypatch.setattr("zcluster.cli.logs.Follower", FakeFollower)
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     return fake
 
@@ -244,7 +244,7 @@ def test_foreground_sigterm(run: Run, foreground: Foreground, monkeypatch: pytes
             raise Terminated
             yield
 
-    monkeypatch.setattr("zcluster.cli.history.Follower", Ended)
+    monkeypatch.setattr("zcluster.cli.logs.Follower", Ended)
     assert (run("up", "-f").exit_code, foreground.downs) == (0, [10.0])
 
 
@@ -254,7 +254,7 @@ def test_foreground_ends_with_reader(run: Run, foreground: Foreground, monkeypat
             raise BrokenPipeError
             yield
 
-    monkeypatch.setattr("zcluster.cli.history.Follower", Unread)
+    monkeypatch.setattr("zcluster.cli.logs.Follower", Unread)
     assert (run("up", "-f").exit_code, foreground.downs) == (0, [10.0])
 
 
@@ -262,7 +262,7 @@ def test_foreground_ends_with_cluster(
     run: Run, foreground: Foreground, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.running = False
-    monkeypatch.setattr("zcluster.cli.foreground.CHECK_S", -1.0)
+    monkeypatch.setattr("zcluster.cli.up_foreground.CHECK_S", -1.0)
     done = run("up", "-f")
     assert (done.exit_code, foreground.downs) == (0, [])
     assert 'cluster "default" was stopped' in done.stderr
@@ -275,7 +275,7 @@ def test_foreground_ends_when_every_node_has_failed(
     cluster.found.nodes = [a_node("n1", failure=failure)]
     monkeypatch.setattr(cluster, "control", Mock(), raising=False)
     monkeypatch.setattr(cluster, "conditions", lambda: {"n1": "down"}, raising=False)
-    monkeypatch.setattr("zcluster.cli.foreground.CHECK_S", -1.0)
+    monkeypatch.setattr("zcluster.cli.up_foreground.CHECK_S", -1.0)
     assert (run("up", "-f").exit_code, foreground.downs) == (code, [10.0])
 
 

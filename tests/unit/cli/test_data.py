@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
-from zcluster.cli.data import parse_consistency
+from zcluster.cli.get import parse_consistency
 from zcluster.errors import InvalidInput, Timeout
 from zcluster.storage.backup_file import Manifest
 
@@ -160,7 +160,7 @@ def test_consistency_is_chosen_by_name(run: Run, cluster: FakeCluster) -> None:
 
 
 def test_closed_stdin_is_2(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.cli.data.sys", SimpleNamespace(stdin=None, stdout=sys.stdout))
+    monkeypatch.setattr("zcluster.cli.shared.values.sys", SimpleNamespace(stdin=None, stdout=sys.stdout))
     done = run("put", "k", "-")
     assert (done.exit_code, "closed" in done.stderr) == (2, True)
     assert cluster.client.kv.data == {}
@@ -234,7 +234,7 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
 def test_del_prefix_on_a_terminal_shows_how_far_it_reaches(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, answer: str, code: int, left: int
 ) -> None:
-    monkeypatch.setattr("zcluster.cli.app.App.can_ask", True)
+    monkeypatch.setattr("zcluster.cli.shared.app.App.can_ask", True)
     cluster.client.kv.data = {"test/a": b"", "test2/a": b""}
     done = run("del", "--prefix", "test", input=answer)
     assert "Delete 2 keys, from 'test/a' to 'test2/a'?" in done.stderr

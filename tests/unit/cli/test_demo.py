@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from zcluster.cli.demo import FILES_MAX, WRITES_AROUND, Writer, library_files, longest_gap_ms
-from zcluster.cli.words import count_words
+from zcluster.cli.demo_task import count_words
 from zcluster.errors import NoQuorum, Unknown
 
 

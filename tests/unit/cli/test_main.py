@@ -15,8 +15,8 @@ from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster import config, errors
 from zcluster.admin.access import Control
 from zcluster.admin.directory import create
-from zcluster.cli.app import App
 from zcluster.cli.main import SECTIONS, VERBS, root
+from zcluster.cli.shared.app import App
 from zcluster.errors import Degraded
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.cli.main import VERBS, root
-from zcluster.cli.mistakes import READ_ONLY, suggest_command
+from zcluster.cli.shared.suggestions import READ_ONLY, suggest_command
 
 
 def command_paths() -> Iterator[tuple[str, ...]]:

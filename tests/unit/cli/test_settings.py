@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from tests.unit.cli.conftest import Run
-from zcluster.cli.settings import Sourced, _files, gather, with_defaults
+from zcluster.cli.shared.settings import Sourced, _files, gather, with_defaults
 from zcluster.config import Settings, home
 from zcluster.errors import InvalidInput
 

@@ -9,9 +9,9 @@ from decimal import Decimal
 import numpy as np
 import pytest
 
-from zcluster.cli.app import App
-from zcluster.cli.job_controls import parse_call
-from zcluster.cli.services import _show, _wrapped
+from zcluster.cli.call import _show, _wrapped
+from zcluster.cli.jobs_controls import parse_call
+from zcluster.cli.shared.app import App
 from zcluster.jobs.shell_arguments import convert
 
 

@@ -69,7 +69,7 @@ def test_sockets_are_made_in_one_place() -> None:
     assert [name for name, what in found if what.startswith("import zmq.asyncio")] == []
     forks = {name for name, what in found if what in ("fork()", "forkpty()")}
     assert forks == {
-        "cli/tied.py",
+        "cli/lock_processes.py",
         "platform/linux.py",
         "platform/portable/exits.py",
         "tasks/worker/fork_safety.py",

@@ -31,7 +31,7 @@ def _signals(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
 
 
 def _selectors(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
-    from zcluster.cli.arguments import complete_selector
+    from zcluster.cli.shared.arguments import complete_selector
 
     return complete_selector(ctx, parameter, "")
 

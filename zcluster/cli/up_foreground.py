@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from zcluster.cli.app import App, pause
-from zcluster.cli.signals import on_termination
+from zcluster.cli.shared.app import App, pause
+from zcluster.cli.shared.signals import on_termination
 from zcluster.release.keeping import keep
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
 
 
 def _stay(app: App, cluster: Cluster) -> None:
-    from zcluster.cli.history import Follower, log_files, print_lines
+    from zcluster.cli.logs import Follower, log_files, print_lines
     from zcluster.errors import NotRunning
 
     follower = Follower(log_files(cluster, ()))

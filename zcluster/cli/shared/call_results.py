@@ -6,7 +6,7 @@ import json
 import sys
 from typing import Any
 
-from zcluster.cli.app import TASK_RAISED, App
+from zcluster.cli.shared.app import TASK_RAISED, App
 
 
 def show_result(app: App, function: str, result: Any) -> None:

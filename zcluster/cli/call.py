@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zcluster.cli.app import App, pass_app
-from zcluster.cli.arguments import DURATION
-from zcluster.cli.job_controls import keyword_option, parse_call
+from zcluster.cli.jobs_controls import keyword_option, parse_call
 from zcluster.cli.main import LITERAL, verb
-from zcluster.cli.outcomes import exit_code_of, report_raised, show_result
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.call_results import exit_code_of, report_raised, show_result
 
 if TYPE_CHECKING:
     from zcluster.actors.backend import ActorFuture

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import VERSION, App
+from zcluster.cli.shared.app import VERSION, App
 
 if TYPE_CHECKING:
     from datetime import datetime

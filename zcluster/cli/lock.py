@@ -1,4 +1,4 @@
-"""`zcluster lock`: run a command while holding a lock. Its processes are described in `tied`."""
+"""`zcluster lock`: run a command while holding a lock. Its processes are described in `lock_processes`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zcluster.cli.app import App, pass_app
-from zcluster.cli.arguments import DURATION
-from zcluster.cli.data import line_text
 from zcluster.cli.main import Verb, report_error
-from zcluster.cli.tasks import choose_cluster
+from zcluster.cli.run import choose_cluster
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.values import line_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.cli.tied import Keeper
+    from zcluster.cli.lock_processes import Keeper
 
 LOOK_S = 2.0
 """The longest wait for the name of the lock's holder."""
@@ -80,7 +80,7 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/
     """
-    from zcluster.cli import tied
+    from zcluster.cli import lock_processes
     from zcluster.errors import InvalidInput
 
     if shutil.which(command[0]) is None:
@@ -90,11 +90,11 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     cluster = app.running_cluster()
     client = cluster.connect()  # before the fork: a supervisor that this starts must not descend from the keeper
     app.clear_transient()  # its timer is a thread, and a fork follows
-    environment = tied.caller_environment()
+    environment = lock_processes.caller_environment()
     if app.cluster_given:
         choose_cluster(environment, app, cluster)
 
-    def keep(keeper: tied.Keeper) -> int:
+    def keep(keeper: lock_processes.Keeper) -> int:
         try:
             app.notice(f"   waiting for lock {line_text(name)} …")
             with client:
@@ -104,7 +104,7 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
         finally:
             app.clear_transient()
 
-    ctx.exit(tied.run_tied(command, keep, output=2 if app.json else None))
+    ctx.exit(lock_processes.run_tied(command, keep, output=2 if app.json else None))
 
 
 class _Job:
@@ -113,7 +113,7 @@ class _Job:
     def __init__(
         self, app: App, keeper: Keeper, client: Client, name: str, command: tuple[str, ...], ttl: float
     ) -> None:
-        from zcluster.cli.tied import END_S
+        from zcluster.cli.lock_processes import END_S
         from zcluster.coordination import Lock
 
         self._app = app
@@ -130,7 +130,7 @@ class _Job:
         Raises:
             LeaseExpired: The lock was lost.
         """
-        from zcluster.cli.tied import kill_descendants
+        from zcluster.cli.lock_processes import kill_descendants
         from zcluster.errors import LeaseExpired
 
         app, keeper, held = self._app, self._keeper, self._lock

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zcluster.cli.app import NOT_FOUND, App, pass_app
-from zcluster.cli.arguments import DURATION, time_text
 from zcluster.cli.main import LITERAL, verb
+from zcluster.cli.shared.app import NOT_FOUND, App, pass_app
+from zcluster.cli.shared.arguments import DURATION, time_text
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape
@@ -52,7 +52,7 @@ def parse_call(arguments: Sequence[str], keywords: Sequence[str]) -> tuple[list[
 
 
 def _parse_one(text: str) -> Any:
-    from zcluster.cli.tasks import parse_argument
+    from zcluster.cli.submit import parse_argument
     from zcluster.jobs.shell_arguments import ShellArgument
 
     value = parse_argument(text)

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zcluster.cli.app import App
-from zcluster.cli.arguments import parse_size
+from zcluster.cli.shared.app import App
+from zcluster.cli.shared.arguments import parse_size
 from zcluster.config import Settings, decode_text, load_spec, make_settings, user_directory
 from zcluster.errors import Error, InvalidInput
 from zcluster.system.inputs import read_limited

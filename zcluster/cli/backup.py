@@ -1,0 +1,120 @@
+"""The `backup` command, which saves a running cluster to a file, and the description of such a file."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION, complete_selector
+from zcluster.text.formatting import plural, size_text
+
+if TYPE_CHECKING:
+    from zcluster.storage.backup_file import Manifest
+
+
+POLITE: Final = 15
+"""By how much this process lowers its priority: the cluster serves meanwhile, on the same processors."""
+
+file_argument = click.argument("file", metavar="FILE")
+STDIO: Final = "-"
+"""Standard output of `backup`, standard input of `restore` and of `backup --verify`; `./-` is a file."""
+STDIO_NAMES: Final = (STDIO, "/dev/stdout")
+
+
+def backup_source(file: str) -> Path | BinaryIO:
+    if file != STDIO:
+        return Path(file)
+    if sys.stdin is None or sys.stdin.isatty():
+        raise click.UsageError("standard input has no backup; name a file, or redirect one: < FILE")
+    return sys.stdin.buffer
+
+
+def _target(app: App, file: str) -> Path | BinaryIO:
+    if file not in STDIO_NAMES:
+        return Path(file)
+    if sys.stdout.isatty():
+        raise click.UsageError("refusing to write a backup to a terminal; name a file, or redirect it: backup - > FILE")
+    app.output_taken = True
+    return sys.stdout.buffer
+
+
+@verb("backup")
+@file_argument
+@click.option(
+    "--node",
+    metavar="NODE",
+    help="Take the backup from this node (default: a follower).",
+    shell_complete=complete_selector,
+)
+@click.option("--force", is_flag=True, help="Replace FILE if it exists (as --yes does).")
+@click.option("--verify", "only_verify", is_flag=True, help="Check the integrity of FILE instead of writing a backup.")
+@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
+@pass_app
+def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool, timeout: float) -> None:
+    r"""Save all keys and streams of a running cluster to FILE (`-`: standard output), without downtime.
+
+    The backup contains every write that was acknowledged before the command started. An existing file is not replaced
+    (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).
+
+    \b
+    zcluster backup - | gzip > monday.zb.gz
+    zcat monday.zb.gz | zcluster -c copy restore -
+    """
+    from zcluster.admin.backup import backup as save
+    from zcluster.admin.restore import check_backup
+
+    if only_verify:
+        manifest = check_backup(backup_source(file), partial(show_copying, app))
+        app.clear_transient()
+        app.emit(manifest_fields(file, manifest))
+        app.show(f"{'the backup' if file == STDIO else file} is intact: {manifest_text(manifest)}")
+        return
+    target = _target(app, file)
+    cluster = app.running_cluster()
+    os.nice(POLITE)
+    began = time.monotonic()
+    app.transient("   writing a checkpoint …")
+
+    progress = partial(show_copying, app, "copying")
+    manifest = save(cluster, target, node=node, force=force or app.yes, timeout=timeout, progress=progress)
+    app.clear_transient()
+    seconds = time.monotonic() - began
+    app.emit({**manifest_fields(file, manifest), "seconds": round(seconds, 3)})
+    saved = f"{manifest_text(manifest)}, from {manifest.node} in {seconds:.1f}s"
+    if app.output_taken:
+        app.show(f"backed up: {saved}")
+        return
+    app.show(f"{file}: {saved}")
+    app.say(f"restore: {app.program} -c NEW_NAME restore {shlex.quote(file)}")
+
+
+def show_copying(app: App, work: str, done: int, size: int) -> None:
+    app.transient(f"   {work} {size_text(done)} of {size_text(size)} …")
+
+
+def manifest_text(manifest: Manifest) -> str:
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.created_ms / 1000))
+    keys = plural(manifest.keys, "key")
+    if manifest.files:
+        keys += f" and {size_text(manifest.files_bytes)} of stream segments"
+    return f'{keys} of cluster "{manifest.cluster}" at revision {manifest.revision:,}, {when}'
+
+
+def manifest_fields(file: str, manifest: Manifest) -> dict[str, Any]:
+    import msgspec
+
+    fields = msgspec.structs.asdict(manifest)
+    return {
+        "file": file if file in STDIO_NAMES else str(Path(file).absolute()),
+        "backup_format": fields.pop("format"),
+        **fields,
+    }

@@ -1,0 +1,78 @@
+"""The `down` command, which stops a whole cluster and can remove its data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION
+
+
+@verb("down")
+@click.option("--purge", is_flag=True, help="Also remove the cluster's data.")
+@click.option("--all", "every", is_flag=True, help="Stop all clusters; with --purge, also remove the stopped ones.")
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Time for a clean stop before SIGKILL (default 10s).",
+)
+@pass_app
+@click.pass_context
+def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float) -> None:
+    """Stop a cluster and keep its data. It is not an error if the cluster is not running."""
+    from zcluster.admin import lifecycle
+    from zcluster.api import find_directory
+    from zcluster.errors import Error, InvalidInput
+
+    if every and app.cluster_given is not None:
+        raise InvalidInput("--all and -c contradict each other")
+    names = [app.name]
+    if every:
+        names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
+    doomed = [name for name in names if purge and find_directory(name).exists()]
+    if doomed:
+        app.confirm(f"Remove {', '.join(doomed)} and all data?")
+    done: list[dict[str, Any]] = []
+    failed: Error | None = None
+    for name in names:
+        app.transient(f"   stopping {name} …")
+        existed = find_directory(name).exists()
+        try:
+            ran = lifecycle.down(name, timeout, purge=purge)
+        except Error as error:
+            if not every:
+                raise
+            app.clear_transient()
+            app.error(f"{name}: {error}")  # and on to the others
+            failed = failed or error
+            done.append({"cluster": name, "error": {"type": type(error).__name__, "message": str(error)}})
+            continue
+        app.clear_transient()
+        done.append({"cluster": name, "was_running": ran, "purged": purge and existed})
+        app.say(f'Cluster "{name}" {_result_text(ran=ran, existed=existed, purge=purge)}')
+    if every and not names:
+        app.say("There is no cluster" if purge else "No cluster is running")
+    app.emit({"clusters": done} if every else done[0])
+    if failed is not None:
+        ctx.exit(failed.exit_code)
+
+
+def _result_text(*, ran: bool, existed: bool, purge: bool) -> str:
+    """Say what `down` has done to a cluster and its data."""
+    if ran:
+        text = "stopped"
+    elif existed:
+        text = "was not running"
+    else:
+        text = "does not exist"
+    if purge and existed:
+        return f"{text}; its data was removed"
+    if ran:
+        return f"{text}; its data is kept"
+    return text

@@ -1,0 +1,16 @@
+"""The `heal` command, which ends all network faults."""
+
+from __future__ import annotations
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+
+
+@verb("heal")
+@pass_app
+def heal(app: App) -> None:
+    """End all network faults: partition, slow, flaky."""
+    cluster = app.running_cluster()
+    done = cluster.heal()
+    app.say(f"the network is healed: {' '.join(done['healed'])}")
+    app.emit({"cluster": cluster.name, **done})

@@ -1,0 +1,36 @@
+"""The `restart` command, which restarts nodes one at a time."""
+
+from __future__ import annotations
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION, nodes_argument
+from zcluster.cli.shared.settings import warn_of_unused
+
+
+@verb("restart")
+@nodes_argument
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Time for each node's clean stop before SIGKILL (default 10s).",
+)
+@pass_app
+def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
+    """Restart nodes one at a time, all by default (a rolling restart). The cluster stays available."""
+    cluster = app.running_cluster()
+    warn_of_unused(app)
+
+    def show(name: str, seconds: float | None) -> None:
+        if seconds is None:
+            app.transient(f"   restarting {name} …")
+        else:
+            app.step(f"{name} restarted", "", seconds)
+
+    names = cluster.restart(",".join(nodes) or "all", timeout=timeout, progress=show)
+    app.emit({"cluster": cluster.name, "restarted": names})

@@ -1,0 +1,50 @@
+"""The `run` command, which runs a script against a cluster."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import MutableMapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.child_program import Program
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+
+
+def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster) -> None:
+    """Let `zcluster.connect()` mean this cluster for a program with that environment."""
+    at_path = os.sep in app.name  # which may come from this very environment
+    environment["ZCLUSTER_NAME"] = cluster.name
+    environment.pop("ZCLUSTER_DIRECTORY", None)  # inside a task it names the task's own cluster, and would win
+    if at_path:
+        environment["ZCLUSTER_DIRECTORY"] = str(cluster.directory)
+
+
+@verb("run", context_settings={"allow_interspersed_args": False})
+@click.argument("script", metavar="SCRIPT.py")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ARGUMENT]...")
+@pass_app
+@click.pass_context
+def run(ctx: click.Context, app: App, script: str, arguments: tuple[str, ...]) -> None:
+    """Run a Python script in which `zcluster.connect()` connects to this cluster, and exit with its exit code.
+
+    All arguments after SCRIPT.py are passed to the script. With --json, the script's output goes to standard error.
+    """
+    from zcluster.errors import InvalidInput
+
+    cluster = app.running_cluster()
+    if not Path(script).is_file():
+        raise InvalidInput(f"there is no script {script}")
+    environment = dict(os.environ)
+    choose_cluster(environment, app, cluster)
+    app.clear_transient()  # the terminal is the script's now
+    code = Program([sys.executable, script, *arguments], environment, output=2 if app.json else None).wait()
+    app.emit({"cluster": cluster.name, "script": script, "exit_code": code})
+    ctx.exit(code)

@@ -1,0 +1,105 @@
+"""The `scale` command, which changes the number of nodes or workers of a running cluster."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.text.formatting import plural
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+    from zcluster.base.problems import ChangeStep
+
+
+@verb("scale")
+@click.argument("nodes", type=int, metavar="[N]", required=False)
+@click.option("-w", "--workers", type=int, metavar="N", help="Workers per node, 0 to 64 (default: unchanged).")
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    metavar="TIME",
+    help="Exit 7 after this time (default 60s, plus the time that running tasks need).",
+)
+@pass_app
+def scale(app: App, nodes: int | None, workers: int | None, timeout: float | None) -> None:
+    """Change the number of nodes to N (1 to 9), the workers per node, or both. The cluster stays available.
+
+    New nodes vote once they have caught up. The nodes and workers with the highest numbers are removed: the workers
+    finish their running tasks, and then a node's data is deleted. A task that takes longer than 30 s is rerun on
+    another worker, unless it must not run twice; such a task may take as long as it needs. If you interrupt the
+    command, the change continues; to undo it, scale back. The new counts also hold after `down` and `up`.
+    """
+    if nodes is None and workers is None:
+        raise click.UsageError("give a number of nodes, --workers N, or both")
+    cluster = app.running_cluster()
+    from zcluster.admin.directory import scale_arguments
+    from zcluster.base.problems import text
+
+    confirm_evictions(app, cluster, nodes, workers)
+    nodes_before = len(cluster.nodes)
+    workers_before = cluster.spec.settings.workers
+    began = time.monotonic()
+    changes = []
+    if nodes is not None:
+        changes.append(f"{nodes_before} → {plural(nodes, 'node')}")
+    if workers is not None:
+        changes.append(f"{workers_before} → {plural(workers, 'worker')} per node")
+    change = ", ".join(changes)
+    told: set[str] = set()
+
+    def tell(steps: tuple[ChangeStep, ...]) -> None:
+        app.transient(f"   {change}: {'; '.join(map(text, steps))} …")
+        tasks = {text(step) for step in steps if step.code in ("finishing_task", "finishing_once")} - told
+        if tasks and not app.animates():  # that may take long
+            told.update(tasks)
+            app.say(f"waiting: {'; '.join(sorted(tasks))}")
+
+    app.transient(f"   {change} …")
+    try:
+        done = cluster.scale(nodes, workers=workers, timeout=timeout, on_steps=tell)
+    except KeyboardInterrupt:
+        app.clear_transient()
+        undo = scale_arguments(None if nodes is None else nodes_before, None if workers is None else workers_before)
+        app.say(f"interrupted; the change continues: {app.command} status. To undo it: {app.command} scale {undo}")
+        raise
+    seconds = time.monotonic() - began
+    names = " ".join(done["nodes"])
+    if done["changed"]:
+        app.step(change, names if workers is None else f"{workers * len(done['nodes'])} in total on {names}", seconds)
+        for name in done["absent"]:
+            app.say(f"{name} is down; it joins when it is started: {app.command} start {name}")
+    else:
+        app.clear_transient()
+        each = "" if workers is None else f" with {plural(workers, 'worker')} per node"
+        app.say(f"Already at {plural(len(done['nodes']), 'node')}{each}: {names}")
+    app.emit({"cluster": cluster.name, **done, "seconds": round(seconds, 3)})
+
+
+def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
+    """Name the actors whose workers are about to be removed, and ask on a terminal.
+
+    Raises:
+        click.Abort: The user has declined.
+    """
+    from zcluster.config import make_settings
+    from zcluster.status import overview
+    from zcluster.text.escaping import escape
+
+    settings = cluster.spec.settings
+    kept = make_settings(
+        nodes=settings.nodes if nodes is None else nodes, workers=settings.workers if workers is None else workers
+    )
+    staying = {None, *(f"n{node + 1}.w{index + 1}" for node in range(kept.nodes) for index in range(kept.workers))}
+    evicted = [actor for actor in overview.actors(cluster.directory) if actor.worker not in staying]
+    for actor in evicted:
+        fate = "is constructed again on another worker" if actor.restarts_max else "ends, since it has no restarts"
+        app.say(escape(f"the actor {actor.name or actor.id} on {actor.worker} {fate}"))
+    if evicted:
+        app.confirm(f"Lose the state of {plural(len(evicted), 'actor')}?")

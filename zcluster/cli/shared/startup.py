@@ -1,0 +1,90 @@
+"""Print the steps and the summary of a cluster's start, for `up`, `restore` and `recover`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+from zcluster.cli.shared.app import App
+from zcluster.text import engine_words as words
+from zcluster.text.formatting import plural
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+
+SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLED")
+"""systemd and supervisord set these for a service."""
+
+
+class StepReporter:
+    """The progress callback of `lifecycle.up`. It prints a line for each step: nodes, leader, workers."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._found = False
+
+    def __call__(self, event: str, facts: dict[str, Any]) -> None:
+        app = self._app
+        seconds = facts.get("seconds")
+        if event == "found":
+            self._found = True
+            app.transient(f'   cluster "{app.name}" is running; waiting until it is ready …')
+        elif event == "nodes":
+            nodes = facts["nodes"]
+            done = "up" if self._found else "started"
+            app.step(f"{plural(len(nodes), 'node')} {done}", " ".join(nodes), seconds)
+        elif event == "leader":
+            done = "there" if self._found else "elected"
+            engine = facts.get("engine", words.RAFT)
+            which = f"{facts['leader']}, {words.term_phrase(engine, facts['term'])}"
+            app.step(f"{words.leader_word(engine)} {done}", which, seconds)
+        elif event == "workers":
+            count = facts["workers"]
+            app.step(f"router + {plural(count, 'worker')} ready" if count else "router ready", "", seconds)
+
+
+def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float, foreground: bool = False) -> None:
+    """Print the summary of `up`, with next steps that can be pasted."""
+    app.clear_transient()
+    if app.quiet:
+        return
+    engine = report["engine"]
+    if report["accept_quorum"]:
+        engine += f" · accept quorum {report['accept_quorum']}"
+    engine += f" · durability {report['durability']}"
+    if report["already_running"]:
+        done = (("started", "started again"), ("resumed", "resumed"))
+        changes = [f"{' '.join(report[key])} {what}" for key, what in done if report[key]]
+        if report["gateway_changed"]:
+            changes.append("its gateway was changed")
+        what = f"was running; {', '.join(changes)}" if changes else "is already running; nothing changed"
+        app.show(f'Cluster "{cluster.name}" {what}   {engine}')
+    else:
+        app.show(f'Cluster "{cluster.name}" is ready in {seconds:.1f}s   {engine}')
+    argument = "" if app.name == "default" else f'"{app.name}"'
+    app.show(f"\n  Python     from zcluster import connect; client = connect({argument})")
+    if report.get("gateway") is not None:
+        app.show(f"  HTTP       {report['gateway']['error'] or report['gateway']['url']}")
+    app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
+    if foreground or _is_in_service(cluster):
+        app.show(f"\nSee:  {app.command} status")
+        return
+    whom = words.leader_word(report["engine"])
+    app.show(f"\nTry:  {app.command} kill {whom} && {app.command} status\nStop: {app.command} down")
+
+
+def _is_in_service(cluster: Cluster) -> bool:
+    """Return whether a service manager runs this command, or the cluster has a deployed application."""
+    from zcluster.system import deployments
+
+    is_managed = not sys.stdout.isatty() and any(name in os.environ for name in SERVICE_VARIABLES)
+    return is_managed or bool(deployments.read_valid(cluster.directory))
+
+
+def _short(path: str) -> str:
+    """Abbreviate the user's home directory as `~`."""
+    home = os.path.expanduser("~")
+    if home != "/" and path.startswith(home + "/"):
+        return "~" + path.removeprefix(home)
+    return path

@@ -1,0 +1,50 @@
+"""The `start` command, which starts nodes that are down, with their data or without it."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import nodes_argument
+from zcluster.cli.shared.settings import warn_of_unused
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+
+
+@verb("start")
+@nodes_argument
+@click.option(
+    "--wipe", is_flag=True, help="Erase the node's data first; it then copies the state from the other nodes."
+)
+@pass_app
+def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
+    """Start nodes that are down, all by default. Running nodes are not affected.
+
+    Use --wipe to replace a lost disk. The node's old replica is removed from the membership, its data is erased, and it
+    rejoins under a new replica id. It votes again once it has caught up.
+    """
+    selector = ",".join(nodes) or "all"
+    cluster = app.running_cluster(f"{selector} to start")
+    warn_of_unused(app)
+    if wipe:
+        _wipe(app, cluster, nodes)
+    names = cluster.start(selector)
+    app.say(f"running: {' '.join(names)}")
+    if wipe:
+        app.say(f"{names[0]} is catching up and will then vote; wait for it: {app.command} wait --for healthy")
+    app.emit({"cluster": cluster.name, "running": names, "wiped": names if wipe else []})
+
+
+def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
+    names = {*cluster.nodes, *(f"n{i + 1}" for i in range(cluster.spec.settings.nodes))}  # one may just be being wiped
+    if len(nodes) != 1 or nodes[0] not in names:
+        raise click.UsageError(f"--wipe takes the name of one node: {', '.join(cluster.nodes)}")
+    app.confirm(f"Erase the data of {nodes[0]}?")
+    began = time.monotonic()
+    cluster.wipe(nodes[0], progress=lambda text: app.transient(f"   wiping {nodes[0]}: {text} …"))
+    app.step(f"{nodes[0]} was wiped", "", time.monotonic() - began)

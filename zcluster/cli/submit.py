@@ -1,0 +1,123 @@
+"""The `submit` command, which runs one function on a worker."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from zcluster.cli.main import LITERAL, verb
+from zcluster.cli.shared.app import TASK_RAISED, App, pass_app
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.call_results import exit_code_of, report_raised, show_result
+
+
+def load_function(place: str) -> Callable[..., Any]:
+    """The function that `module:name` names; modules of the current directory come first.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
+    from zcluster.errors import InvalidInput
+
+    module_name, colon, path = place.partition(":")
+    if not colon or not module_name or not path:
+        raise InvalidInput(f"{place!r}: write MODULE:FUNCTION, for example math:factorial")
+    if os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    try:
+        found: Any = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        if error.name is not None and (module_name == error.name or module_name.startswith(error.name + ".")):
+            raise InvalidInput(
+                f"there is no module {error.name!r} in {os.getcwd()} or in the installed packages"
+            ) from None
+        raise InvalidInput(f"module {module_name!r} cannot be imported: {error}") from error
+    except Exception as error:
+        raise InvalidInput(f"module {module_name!r} cannot be imported: {type(error).__name__}: {error}") from error
+    for name in path.split("."):
+        try:
+            found = getattr(found, name)
+        except AttributeError:
+            raise InvalidInput(f"module {module_name!r} has no {path!r}") from None
+    if not callable(found):
+        raise InvalidInput(f"{place} is not a function; its type is {type(found).__name__}")
+    return found  # type: ignore[no-any-return]
+
+
+def parse_argument(text: str) -> Any:
+    """As JSON where it is JSON, else the text itself.
+
+    >>> parse_argument("3"), parse_argument('{"a": [1]}'), parse_argument("plain"), parse_argument("NaN")
+    (3, {'a': [1]}, 'plain', 'NaN')
+    """
+    from zcluster.errors import InvalidInput
+    from zcluster.system.inputs import check_nesting
+
+    if text.lstrip().startswith(("[", "{")):
+        check_nesting(text, "an argument")
+    try:
+        return json.loads(text, parse_constant=_refuse)
+    except json.JSONDecodeError:
+        return text
+    except ValueError:
+        digits = sys.get_int_max_str_digits()
+        raise InvalidInput(f"an argument has a number of more than {digits:,} digits; pass it in quotes") from None
+
+
+def _refuse(name: str) -> Any:
+    raise json.JSONDecodeError("a constant that JSON does not have", name, 0)
+
+
+@verb("submit", context_settings=LITERAL)
+@click.argument("function", metavar="MODULE:FUNCTION")
+@click.argument("arguments", nargs=-1, metavar="[ARGUMENT]...")
+@click.option(
+    "--timeout",
+    type=DURATION,
+    default=None,
+    metavar="TIME",
+    help="Stop waiting for the result after this time (default: never).",
+)
+@pass_app
+@click.pass_context
+def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ...], timeout: float | None) -> None:
+    """Run a function on a worker and print its result; exit 10 if it raises an exception.
+
+    Each ARGUMENT is parsed as JSON if possible, and passed as a string otherwise. The function's printed output goes to
+    standard error. Use -v to see the remote traceback.
+    """
+    called = load_function(function)
+    values = [parse_argument(text) for text in arguments]
+    from concurrent.futures import CancelledError
+
+    from zcluster.tasks.client import pool
+
+    with (
+        app.connect(f"the result of {function}", workers=True) as client,
+        pool.shared_pool(client.spec) as workers,
+    ):
+        future = workers.submit_call(called, tuple(values), {})
+        try:
+            result = future.result(timeout)
+        except KeyboardInterrupt:
+            future.cancel(running=True)
+            raise
+        except CancelledError:  # by `zcluster tasks cancel`
+            report_raised(app, function, CancelledError(f"{function} was cancelled"))
+            ctx.exit(TASK_RAISED)
+        except BaseException as error:
+            if future.done() and future.exception() is error:
+                report_raised(app, function, error)
+                ctx.exit(exit_code_of(error))
+            if isinstance(error, TimeoutError):
+                from zcluster.errors import Timeout
+
+                raise Timeout(f"{function} did not finish within {timeout:g} s; it may still be running") from None
+            raise
+    show_result(app, function, result)

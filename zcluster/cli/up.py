@@ -1,0 +1,179 @@
+"""The `up` command, which starts a cluster. `up_foreground` implements --foreground."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster.cli.main import verb
+from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.arguments import DURATION, quota_option
+from zcluster.cli.shared.settings import gather, warn_of_misspelt_variables, warn_of_unused
+from zcluster.cli.shared.startup import StepReporter, show_ending
+from zcluster.cli.up_foreground import run_in_foreground
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+
+
+SETTING_FLAGS: Final = (
+    "nodes",
+    "workers",
+    "engine",
+    "accept_quorum",
+    "durability",
+    "balance",
+    "transport",
+    "group",
+    "preferred_leader",
+    "quota_bytes",
+    "gateway",
+    "gateway_host",
+)
+
+
+@verb("up")
+@click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default 3).")
+@click.option("-w", "--workers", type=int, metavar="N", help="Workers per node (default 1).")
+@click.option("--engine", metavar="NAME", help="Consensus protocol: raft (default) or paxos.")
+@click.option(
+    "--accept-quorum",
+    type=int,
+    metavar="N",
+    help="Paxos only: number of nodes that must accept a write (default: a majority).",
+)
+@click.option(
+    "--durability", metavar="MODE", help="When writes are synced to disk: fsync (default), interval:10ms, none."
+)
+@click.option(
+    "--balance",
+    metavar="POLICY",
+    help="How tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two, or your own "
+    "module:function.",
+)
+@click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
+@click.option(
+    "--group",
+    metavar="GROUP",
+    help="Unix group, by name or number, whose members may connect. They can run code as you (default: none).",
+)
+@click.option(
+    "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
+)
+@quota_option
+@click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
+@click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default=30.0,
+    metavar="TIME",
+    help="How long to wait for the cluster to be ready (default 30s).",
+)
+@click.option(
+    "-f",
+    "--foreground",
+    is_flag=True,
+    help="Stay in the foreground and show the logs. Ctrl-C stops the cluster; a second Ctrl-C kills it.",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Read settings from FILE instead of ./zcluster.toml.",
+)
+@pass_app
+def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, **flags: Any) -> None:
+    """Start a cluster, unless it is already running, and wait until it is ready.
+
+    On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the flags
+    differ from the cluster's settings, it shows the difference and exits 6. A new cluster also gets settings from
+    ZCLUSTER_<SETTING>, ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    An existing cluster keeps its own, with a warning where they differ; to change one: zcluster config set.
+
+    With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
+    """
+
+    def start() -> Cluster:
+        given, unused = _settings(app, flags, config_file)
+        return _start(app, given, unused, wait_s, foreground)
+
+    if foreground:
+        from zcluster.api import find_directory
+        from zcluster.system.guests import require_owner
+
+        require_owner(find_directory(app.name).absolute(), "run it in the foreground")
+        run_in_foreground(app, start)
+        return
+    try:
+        start()
+    except KeyboardInterrupt:
+        app.clear_transient()
+        app.say(f"interrupted; processes that were started keep running: {app.command} status, {app.command} down")
+        raise
+
+
+def _start(app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool) -> Cluster:
+    """Start the cluster unless it is running, and print the steps and the summary."""
+    began = time.monotonic()
+    app.transient(f'   starting cluster "{app.name}" …')
+    from zcluster.admin import lifecycle
+
+    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app))
+    if "balance" not in given and not report["already_running"]:
+        _warn_of_lost_policy(app, cluster)
+    if not report["already_running"]:
+        _tell_of_group(app, cluster)
+    app.emit({**report, "unused_settings": unused})
+    show_ending(app, cluster, report, time.monotonic() - began, foreground)
+    return cluster
+
+
+def _tell_of_group(app: App, cluster: Cluster) -> None:
+    """Say who is admitted, and warn if a directory above the cluster keeps them out."""
+    from zcluster.base.permissions import closed_parent
+
+    spec = cluster.spec
+    group = spec.settings.group
+    if not group:
+        return
+    app.say(f"the members of group {group} may connect, and can run code as this user")
+    closed = closed_parent(spec.path, group) or closed_parent(Path(spec.socket_directory), group)
+    if closed:
+        app.say(f"warning: they may not enter {closed}; change its mode, or move ZCLUSTER_HOME out of it")
+
+
+def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
+    """Warn if a user's balancing policy from an earlier start can no longer be imported."""
+    from zcluster.config import BALANCERS, FALLBACK_BALANCE
+    from zcluster.errors import InvalidInput
+
+    spec = cluster.spec
+    if spec.settings.balance in BALANCERS:
+        return
+    from zcluster.tasks.balancing import check_policy
+
+    try:
+        check_policy(spec.settings.balance, spec.balance_paths)
+    except InvalidInput as error:
+        app.say(f"warning: {error}. {FALLBACK_BALANCE} places the tasks instead; see: {app.command} status")
+
+
+def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings for `lifecycle.up`, and the names of those that it does not get although they differ.
+
+    A new cluster gets all settings, and an existing one only the explicit ones.
+    """
+    from zcluster.api import find_directory
+
+    found = gather({name: flags[name] for name in SETTING_FLAGS}, config_file=config_file)
+    warn_of_misspelt_variables(app)
+    exists = os.path.exists(find_directory(app.name) / "cluster.json")
+    given = {key: sourced.value for key, sourced in found.items() if sourced.explicit or not exists}
+    return given, warn_of_unused(app, found, overridden=given)
