@@ -562,19 +562,15 @@ def _decode(text: str) -> ClusterSpec:
 
 
 def decode_text(raw: bytes) -> str:
-    """Text of a file that people edit: UTF-8, or what its byte-order mark names, which editors on Windows write. Its
-    lines end with a newline, whatever ended them.
+    """Decode a file that people edit, and turn all of its line endings into newlines.
 
-    >>> decode_text("﻿nodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
-    ('nodes = 5', 'nodes = 5')
+    The encoding is UTF-8, unless a byte-order mark names another one. Editors on Windows write such marks.
 
     Raises:
         UnicodeDecodeError: The bytes are not valid in that encoding.
 
-    >>> decode_text("﻿nodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
+    >>> decode_text("\ufeffnodes = 5".encode()), decode_text("nodes = 5".encode("utf-16"))
     ('nodes = 5', 'nodes = 5')
-
-    Raises: UnicodeDecodeError.
     """
     text = raw.decode("utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
     return text.replace("\r\n", "\n").replace("\r", "\n")
