@@ -55,6 +55,7 @@ class FakeUp:
             "workers": [],
             "started": [],
             "resumed": [],
+            "gateway_changed": False,
             **self.changed,
         }
         return self.cluster, report | {"format": 1, "nodes": plain([a_node("n1"), a_node("n2", usage=Usage(500.0))])}

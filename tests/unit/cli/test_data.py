@@ -98,7 +98,7 @@ def test_read_without_quorum_is_5(
         raise Timeout("no answer in time. What helps: zcluster status")
 
     monkeypatch.setattr(cluster.client.kv, "get", late)
-    cluster.found = a_status(state=state)
+    cluster.found = a_status(state=state, quorum=state != "no_quorum")
     done = run("get", "k")
     assert done.exit_code == code
     assert done.stderr.endswith("no answer in time. What helps: zcluster status\n")
