@@ -148,10 +148,13 @@ def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value
 def run_chunk(
     function: Callable[..., Any], items: Iterable[tuple[Any, ...]], dump_by_value: DumpByValue, alone: bool = False
 ) -> ChunkResult:
-    """Call the function once for each item. Raises: Interrupted.
+    """Call the function once for each item.
 
     Args:
         alone: there is only one call, so no other call can change its result.
+
+    Raises:
+        Interrupted: The task was cancelled or has timed out.
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
@@ -178,7 +181,12 @@ def run_chunk(
 
 
 def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool, forks: int) -> Any:
-    """Return the result in a form that later calls cannot change. Raises: Unpicklable; a coroutine's exception."""
+    """Return the result in a form that later calls cannot change.
+
+    Raises:
+        Unpicklable: The result cannot be pickled.
+        Exception: The result is a coroutine, which raised this.
+    """
     if type(value) is CoroutineType:
         value = run_coroutine(value)
     if liveness.forks != forks:

@@ -61,8 +61,11 @@ def describe(
     """Describe the program that runs in this process. See `Startup` for `fork_address` and `keep`."""
     import multiprocessing
 
-    process, main = multiprocessing.current_process(), vars(sys.modules["__main__"])
-    coverage_file = os.environ.get("COVERAGE_RCFILE", "") if hasattr(multiprocessing, "_coverage$patched") else ""
+    process = multiprocessing.current_process()
+    main = vars(sys.modules["__main__"])
+    coverage_file = ""
+    if hasattr(multiprocessing, "_coverage$patched"):
+        coverage_file = os.environ.get("COVERAGE_RCFILE", "")
     return ProgramDescription(
         Startup(os.getpid(), process.name, fork_address, keep, coverage_file),
         environment,
@@ -114,8 +117,13 @@ def prepare_runner(blob: bytes) -> None:
 def read_process(blob: bytes) -> tuple[int, int, str] | None:
     """Return the id, start time and PID namespace of a program's process; None if many processes share the program."""
     program: ProgramDescription = pickle.loads(blob)
+    process: tuple[int, int, str] | None = program.main_attributes.get(_PROCESS)
+    if process:
+        return process
     pid = program.startup.pid
-    return program.main_attributes.get(_PROCESS) or ((pid, start_ticks(pid) or 0, "") if pid else None)
+    if not pid:
+        return None
+    return pid, start_ticks(pid) or 0, ""
 
 
 def modules_in_use() -> list[str]:
@@ -126,9 +134,21 @@ def modules_in_use() -> list[str]:
         if module is not sys.modules["__main__"] and (not isinstance(file, str) or is_installed(file)):
             continue
         for value in list(vars(module).values()):
-            named = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
-            name = value.__name__ if type(value) is types.ModuleType else getattr(named, "__module__", None)
-            used = sys.modules.get(name) if isinstance(name, str) else None
+            used = _module_of(value)
             if used is not None and "-packages" in str(getattr(used, "__file__", "")):
                 names[used.__name__] = None
     return [name for name in names if name.partition(".")[0] not in ("zcluster", "pytest", "_pytest")]
+
+
+def _module_of(value: Any) -> types.ModuleType | None:
+    """Return the loaded module that a value is, or that defines the value or its class."""
+    name: object
+    if type(value) is types.ModuleType:
+        name = value.__name__
+    elif type(value) is types.FunctionType or issubclass(type(value), type):
+        name = getattr(value, "__module__", None)
+    else:
+        name = getattr(type(value), "__module__", None)
+    if not isinstance(name, str):
+        return None
+    return sys.modules.get(name)

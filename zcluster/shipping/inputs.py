@@ -11,7 +11,7 @@ router, the worker and `calls.run_call`, the result is a payload like any other.
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from zcluster import errors
@@ -38,6 +38,7 @@ def join(
     Args:
         by_value: pickles the program's classes for its runners.
         files: where to put the payload if it is large.
+
     Raises:
         Exception: any error of pickling a class.
     """
@@ -59,12 +60,11 @@ def join(
             head = bytes(own[0][:INLINE_BYTES_MAX])
             parts += own
             sources.append([pickle.PickleBuffer(_GAP) for _ in own])
-        if (listed := classes.listed_in(head)) is not None:
+        listed = classes.listed_in(head)
+        if listed is not None:
             referred.update(dict.fromkeys(listed.referred))
             carried.update(dict.fromkeys(listed.carried))
-    known = cloudpickle_internals.numbered_classes() if referred else {}
-    needed = [cls for number in referred if (cls := known.get(number)) is not None]
-    joined = _Joined(by_value(needed, None, False) if needed else None, list(carried), sources)
+    joined = _Joined(_dump_classes(referred, by_value), list(carried), sources)
     data = pickle.dumps(joined, 5, buffer_callback=lambda _: False)
     if not parts and not in_files and len(data) < INLINE_BYTES_MAX:
         return data, None
@@ -75,7 +75,20 @@ def join(
     return data, lent
 
 
+def _dump_classes(numbers: Collection[str], by_value: payload.DumpByValue) -> bytes | None:
+    """Pickle the classes that this process knows under these numbers. Return None if there are none."""
+    if not numbers:
+        return None
+    known = cloudpickle_internals.numbered_classes()
+    needed = [cls for cls in map(known.get, numbers) if cls is not None]
+    if not needed:
+        return None
+    return by_value(needed, None, False)
+
+
 class _Joined:
+    """Unpickles as the result of `_load_joined`, which gets these arguments."""
+
     def __init__(self, *arguments: Any) -> None:
         self._arguments = arguments
 
@@ -90,19 +103,23 @@ def _load_joined(needed: bytes | None, carried: Sequence[str], sources: list[Any
         needed: a pickle of the program's classes that the results refer to by number.
         carried: the numbers of the classes that tasks have made, which the results contain by value.
     """
-    alive = None if needed is None else pickle.loads(needed)
+    alive = None  # keeps the classes alive until the results refer to them
+    if needed is not None:
+        alive = pickle.loads(needed)
     known = cloudpickle_internals.numbered_classes() if carried else {}
     foreign = [number for number in carried if number not in known or known[number] not in classes.received]
     results = [_load(source) for source in sources[1:]]
     del alive
     for number in foreign:  # the program has never seen these, so a result must not refer to them by number
-        if (cls := known.get(number)) is not None:
+        cls = known.get(number)
+        if cls is not None:
             classes.received.pop(cls, None)
     with providing(results):
         return _load(sources[0])
 
 
 def _load(source: bytes | tuple[str, list[int]] | list[Any]) -> Any:
+    """Unpickle a value from its bytes, from a list of buffers, or from a shared file's path and sizes."""
     if isinstance(source, bytes):
         return pickle.loads(source)
     if isinstance(source, list):

@@ -71,7 +71,11 @@ def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
 
 
 def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Buffers]:
-    """Return (pickle, None), or (b"", [pickle, buffer, ...]) for a large value. Raises: any error of pickling."""
+    """Return (pickle, None), or (b"", [pickle, buffer, ...]) for a large value.
+
+    Raises:
+        Exception: Any error of pickling.
+    """
     data, views = dump_parts(value, by_value)
     return (data, None) if views is None else (b"", [data, *map(bytes, views)])
 
@@ -213,7 +217,11 @@ class LargeBytes:
 
 
 def load(data: bytes, buffers: Sequence[Any] | None) -> Any:
-    """Unpickle the output of `dump`. Raises: any error of unpickling."""
+    """Unpickle the output of `dump`.
+
+    Raises:
+        Exception: Any error of unpickling.
+    """
     if buffers is None:
         return _loads(data)
     writable = [bytearray(part) if type(part) is bytes else part for part in buffers[1:]]

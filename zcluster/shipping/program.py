@@ -205,7 +205,11 @@ class Program:
 
     # -- preparing calls -----------------------------------------------------------------------------------------------
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
-        """Return the definitions that a call of `function` needs at this moment. Raises: Unpicklable."""
+        """Return the definitions that a call of `function` needs at this moment.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         cached = self._cached.get(id(function))
         if (
             cached is not None
@@ -234,7 +238,11 @@ class Program:
         options: Options = DEFAULT,
         files: ClientFiles | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
-        """Do `prepare` and then `add_arguments`. Raises: Unpicklable."""
+        """Do `prepare` and then `add_arguments`.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         return self.add_arguments(self.prepare(function, options), args, kwargs, files)
 
     @shielded
@@ -286,7 +294,11 @@ class Program:
         return prepared, *files.lend([data, *views])
 
     def dump_result(self, value: Any, files: ClientFiles | None = None) -> inputs.Encoded:
-        """Pickle the result of a future that has no encoded form, for `join_results`. Raises: Unpicklable."""
+        """Pickle the result of a future that has no encoded form, for `join_results`.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         try:
             with recording() as references:
                 data, views = payload.dump_parts(value, self._variables.dump_by_value)
@@ -304,7 +316,11 @@ class Program:
     def join_results(
         self, data: bytes, buffers: Buffers, results: Iterable[inputs.Encoded], files: ClientFiles | None = None
     ) -> inputs.Encoded:
-        """Return arguments from `add_arguments` with the results of their futures, in order. Raises: Unpicklable."""
+        """Return arguments from `add_arguments` with the results of their futures, in order.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         try:
             return inputs.join((data, buffers), results, self._variables.dump_by_value, files)
         except Exception as error:
@@ -312,7 +328,11 @@ class Program:
 
     @shielded
     def scatter(self, value: Any, name: str = "") -> Any:
-        """Return a `Scattered` handle for a value that is sent only once to each runner. Raises: Unpicklable."""
+        """Return a `Scattered` handle for a value that is sent only once to each runner.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         with _lock:
             try:
                 data = self._variables.dump_by_value(value, None, False)
@@ -411,7 +431,11 @@ class Program:
         self._cached.clear()
 
     def _find_target(self, function: Callable[..., Any]) -> Target:
-        """Return the cached target if the function is unchanged, or else pickle it. Raises: Unpicklable."""
+        """Return the cached target if the function is unchanged, or else pickle it.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         cached = self._targets.get(id(function))
         if cached is not None and cached.function() is not function:
             cached = None
@@ -592,7 +616,11 @@ class Program:
         self._log_code_of, self._log_code_reads = self._environment, bool(references.reads)
 
     def _define_initializer(self) -> None:
-        """Pickle the initializer as it is at the first submit. Raises: Unpicklable."""
+        """Pickle the initializer as it is at the first submit.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         if self._fork_address:
             self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, b"")]
             return

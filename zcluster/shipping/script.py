@@ -31,8 +31,10 @@ def path_of(node: ast.AST) -> DottedName:
     """Return the dotted name that an expression consists of, or an empty tuple for any other expression."""
     if isinstance(node, ast.Name):
         return (node.id,)
-    if isinstance(node, ast.Attribute) and (owner := path_of(node.value)):
-        return (*owner, node.attr)
+    if isinstance(node, ast.Attribute):
+        owner = path_of(node.value)
+        if owner:
+            return (*owner, node.attr)
     return ()
 
 
@@ -60,7 +62,8 @@ def assigned_paths(nodes: Iterable[ast.AST]) -> Iterator[DottedName]:
         if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
             path = path_of(node)
         elif isinstance(node, ast.Call) and path_of(node.func) == ("setattr",) and len(node.args) == 3:
-            owner, name = path_of(node.args[0]), node.args[1]
+            owner = path_of(node.args[0])
+            name = node.args[1]
             if owner and isinstance(name, ast.Constant) and isinstance(name.value, str):
                 path = (*owner, name.value)
         if path:
@@ -86,14 +89,18 @@ class Script:
     def __init__(self, file: str, tree: ast.Module | None, edited: bool = False) -> None:
         self.file = file
         self.edited = edited
-        self.body = [] if tree is None else tree.body
-        nodes = [] if tree is None else list(ast.walk(tree))
+        if tree is None:
+            tree = ast.Module([], [])
+        self.body = tree.body
+        nodes = list(ast.walk(tree))
         self.mentioned = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
         self.mentioned |= {node.name for node in nodes if isinstance(node, ast.alias)}
         if "*" in self.mentioned:
             self.mentioned |= {node.id for node in nodes if isinstance(node, ast.Name)}
         functions = [node for node in nodes if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef)]
-        self.names = {node.id for one in functions for node in ast.walk(one) if isinstance(node, ast.Name)}
+        self.names: set[str] = set()
+        for function in functions:
+            self.names.update(node.id for node in ast.walk(function) if isinstance(node, ast.Name))
         self.imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
         self.assigned = set(assigned_paths(nodes))
         self.imports: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
@@ -104,8 +111,10 @@ class Script:
 
     def keywords_of(self, cls: type) -> dict[str, Any]:
         """Return the keywords in the head of a class statement, as far as they are literals."""
+        if cls.__module__ != "__main__":
+            return {}
         keywords = {}
-        for node in self._classes.get(cls.__name__, ()) if cls.__module__ == "__main__" else ():
+        for node in self._classes.get(cls.__name__, ()):
             with suppress(ValueError, TypeError):
                 keywords[str(node.arg)] = ast.literal_eval(node.value)
         return keywords
@@ -113,10 +122,13 @@ class Script:
     def current_line(self) -> int:
         """Return the line of the top-level statement that is running, or a line beyond the last if none is."""
         frame = _top_frame()
-        return sys.maxsize if frame is None or frame.f_code.co_filename != self.file else frame.f_lineno
+        if frame is None or frame.f_code.co_filename != self.file:
+            return sys.maxsize
+        return frame.f_lineno
 
 
 def _changed_names(nodes: list[ast.AST]) -> Iterator[str]:
+    """Yield the names in code that may change an object: a store into it, or a call whose result is not used."""
     for node in nodes:
         stores = isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load)
         acts = (
@@ -138,13 +150,19 @@ def assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
 
 
 def _unseeded(nodes: list[ast.AST]) -> set[str]:
+    """Return the names that only ever get a random generator without a seed, and are not seeded later."""
     unseeded: set[str] = set()
     seeded: set[str] = set()
     for name, value in assignments(nodes):
-        (unseeded if _makes_unseeded(value) else seeded).add(name)
+        if _makes_unseeded(value):
+            unseeded.add(name)
+        else:
+            seeded.add(name)
     for node in nodes:
-        if isinstance(node, ast.Call) and (path := path_of(node.func))[1:] in (("seed",), ("setstate",)):
-            seeded.add(path[0])
+        if isinstance(node, ast.Call):
+            path = path_of(node.func)
+            if path[1:] in (("seed",), ("setstate",)):
+                seeded.add(path[0])
     return unseeded - seeded
 
 
@@ -160,10 +178,12 @@ def _makes_unseeded(node: ast.expr) -> bool:
 
 
 def _top_frame() -> types.FrameType | None:
+    """Return the frame in which the main thread runs the script's top level; None if it does not."""
     if UNDER_UWSGI:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
         return None
     main = vars(sys.modules["__main__"])
-    frame, top = sys._current_frames().get(threading.main_thread().ident or 0), None
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    top = None
     while frame is not None:
         if frame.f_globals is main and frame.f_code.co_name == "<module>":
             top = frame
@@ -175,11 +195,17 @@ def _top_frame() -> types.FrameType | None:
 def _started() -> float:
     """Return a time shortly before the start of this process."""
     stat = platform.read_stat(os.getpid())
-    return 0.0 if stat is None else time.time() - stat.age_seconds - 0.05
+    if stat is None:
+        return 0.0
+    return time.time() - stat.age_seconds - 0.05
 
 
 def may_be_edited(file: str) -> bool:
-    """Return whether the file was written since this process started. Raises: OSError."""
+    """Return whether the file was written since this process started.
+
+    Raises:
+        OSError: A system call failed.
+    """
     return os.stat(file).st_ctime >= _started()
 
 
@@ -190,14 +216,17 @@ def current() -> Script:
 
 @functools.cache
 def _read(file: Any) -> Script:
+    """Parse the script, given `__main__.__file__`. The result is empty if the running source is not available."""
     frame = _top_frame()
     if frame is not None and frame.f_code.co_filename == "<string>" and "-c" in sys.orig_argv[:-1]:
         with suppress(SyntaxError):
             return Script("<string>", ast.parse(sys.orig_argv[sys.orig_argv.index("-c") + 1]))
     if not isinstance(file, str) or is_installed(file):
         return Script("", None)
-    running = frame.f_code if frame is not None and frame.f_code.co_filename.endswith(os.path.basename(file)) else None
-    file = file if running is None else running.co_filename
+    running = None
+    if frame is not None and frame.f_code.co_filename.endswith(os.path.basename(file)):
+        running = frame.f_code
+        file = running.co_filename
     try:
         with open(file, "rb") as opened:
             tree = parse(opened.read(), file)
@@ -209,7 +238,12 @@ def _read(file: Any) -> Script:
 
 
 def parse(source: bytes, file: str) -> ast.Module:
-    """Parse source without warnings. Raises: SyntaxError, ValueError."""
+    """Parse source without warnings.
+
+    Raises:
+        SyntaxError: The source is no valid Python.
+        ValueError: The source contains a null byte.
+    """
     tree: ast.Module = compile_quietly(source, file, ast.PyCF_ONLY_AST)
     return tree
 

@@ -36,7 +36,8 @@ class Aliases:
     def update(self, name: GlobalName, contents: dict[int, Any]) -> set[GlobalName]:
         """Note the objects that a global was just pickled with.
 
-        Returns: the globals whose pickles have missing or outdated tokens; this one may be among them.
+        Returns:
+            The globals whose pickles have missing or outdated tokens; this one may be among them.
         """
         renewed: set[int] = set()
         if name in self._shared:

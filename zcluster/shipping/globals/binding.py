@@ -114,7 +114,11 @@ class Binder:
         self._own = {GlobalName(MAIN, variable) for variable in assigned} - (self._bound.keys() - bound)
 
     def find_in_main(self, variable: str) -> Any:
-        """Serve as `__main__.__getattr__`: bind a global that no task has needed yet. Raises: AttributeError."""
+        """Serve as `__main__.__getattr__`: bind a global that no task has needed yet.
+
+        Raises:
+            AttributeError: The program has sent no such global.
+        """
         name = GlobalName(MAIN, variable)
         if name in self.current and name not in self._bound:
             self.need((name,))

@@ -84,7 +84,11 @@ class PickleSnapshot:
         )
 
     def copy(self) -> Any:
-        """Return the value as it was. Raises: any error of unpickling, and always if the value has large buffers."""
+        """Return the value as it was.
+
+        Raises:
+            Exception: Any error of unpickling, and always if the value has large buffers.
+        """
         return pickle.loads(self.data)
 
     @property
@@ -156,7 +160,11 @@ def _array_fingerprint(value: Any, keep: Keep | None) -> bytes:
 
 
 def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
-    """Return the fastest kind of snapshot that suits the value. Raises: any error of pickling."""
+    """Return the fastest kind of snapshot that suits the value.
+
+    Raises:
+        Exception: Any error of pickling.
+    """
     if is_long_and_plain(value):
         return EntriesSnapshot(value)
     try:

@@ -151,7 +151,8 @@ class _Merge:
 def refill(target: Any, source: Any) -> Any:
     """Give `target` the content of `source`, so that all references to it see the change.
 
-    Returns: `target`, or `source` if an object of this type cannot be changed in place.
+    Returns:
+        `target`, or `source` if an object of this type cannot be changed in place.
     """
     if target is source or type(target) is not type(source) or is_frozen(target):
         return source

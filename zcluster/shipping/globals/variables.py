@@ -1,11 +1,24 @@
 """Pickle each global of a program as a definition, and pickle it again when it has changed.
 
-    rate = 2                               a `Variable`: its definition, and a detector for its changes
-    def price(n): return n * rate          a `Variable` that reads `rate`
+The rule for what is sent, and when:
+
+  1. A global is sent with a task if the submitted function reads it, directly or through other globals.
+  2. A global that `selection` adds in case a task needs it is sent only if it is small (`is_light`), or if an earlier
+     submitted function has read it. For a task that looks globals up by reflection, the limit is MODERATE_BYTES_MAX.
+     In place of a bigger one, runners get a text that says why it is missing.
+  3. A global is pickled once. It is pickled again when its name refers to another object, or when the object has
+     changed. Big data is compared only for a task that reads it.
+  4. No content is sent for a global that a runner can find or create itself: a second name for another global, a view
+     of another array, an unchanged object of an imported module, or a random generator without a seed.
+  5. A global that cannot be pickled is sent as a placeholder, which raises an error when a task uses it.
+  6. Runners that are forks of the program have all globals already, so they get only later changes.
 
 At each submit that misses the fast path, `scan` notes which functions and classes exist, and under which names objects
-are known. `collect` then follows what the submitted function reads, and pickles what is new or has changed. Big data is
-left out unless a submitted function reads it by name.
+are known. Then `collect` applies rules 1 and 2, `_refresh` rule 3, `_dump_without_content` rule 4, and `_dump_global`
+rule 5. `inherit` prepares rule 6, once before the fork.
+
+    rate = 2                               a `Variable`: its definition, and a detector for its changes
+    def price(n): return n * rate          a `Variable` that reads `rate`
 
 Not here: the submitted function itself (`program`), and the receiving end (`binding`).
 Threads: every method but `dump_by_value` and `may_name_own_code` runs under the lock of `program`.
@@ -110,6 +123,7 @@ class Variable:
         self.handles: tuple[Scattered, ...] = ()
 
     def unchanged(self, with_big: bool) -> bool:
+        """Return whether the definition is still current. Big data is compared only `with_big`."""
         if self.outdated or not self.detector.unchanged():
             return False
         if any(globals_of(module).get(name) is not value for (module, name), value in self.referred.items()):
@@ -171,6 +185,7 @@ class Variables:
                     self._note(GlobalName(module, name), value)
 
     def _note(self, name: GlobalName, value: Any) -> None:
+        """Enter a new or reassigned global in `functions`, `stored` and `names`, as far as it belongs there."""
         kind = type(value)
         if kind in PLAIN or kind in _NEVER_NOTED or is_unavailable(value) or name.variable == "__builtins__":
             return
@@ -194,7 +209,9 @@ class Variables:
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the first name under which this object is a global."""
         name = self.names.get(id(value))
-        return name if name is not None and globals_of(name.module).get(name.variable) is value else None
+        if name is not None and globals_of(name.module).get(name.variable) is value:
+            return name
+        return None
 
     def name_or_export(self, value: Any) -> GlobalName | None:
         """Return the name of this object as a global, or else as an attribute of an imported module."""
@@ -227,9 +244,12 @@ class Variables:
                 return variables
 
     def _is_moderate(self, name: GlobalName) -> bool:
+        """Return whether a global is cheap enough to send to a task that may find it by reflection."""
         value = globals_of(name.module).get(name.variable)
-        if self._moderate.get(name, (0, False))[0] != id(value):
-            self._moderate[name] = id(value), self.exports.name_of(value) is not None or _is_moderate_data(value)
+        judged_id, _ = self._moderate.get(name, (0, False))
+        if judged_id != id(value):
+            is_moderate = self.exports.name_of(value) is not None or _is_moderate_data(value)
+            self._moderate[name] = id(value), is_moderate
         return self._moderate[name][1]
 
     def _refresh(self, name: GlobalName, sent: bool, with_big: bool) -> Variable:
@@ -240,8 +260,11 @@ class Variables:
             with_big: compare its big data, too.
         """
         refreshed = self._refreshed.get(name)
-        if refreshed is not None and not (sent and refreshed.left_out) and (not with_big or name in self._compared):
-            return refreshed
+        if refreshed is not None:
+            is_missing = sent and refreshed.left_out
+            needs_comparing = with_big and name not in self._compared
+            if not is_missing and not needs_comparing:
+                return refreshed
         if with_big:
             self._compared.add(name)
         value = globals_of(name.module).get(name.variable, ABSENT)
@@ -249,21 +272,20 @@ class Variables:
             with suppress(Exception):  # an import that fails is an error only for a task that uses it
                 value = globals_of(name.module)[name.variable] = value.resolve()
         known = self._known.get(name)
-        if known is not None and known.value is value and not (sent and known.left_out) and known.unchanged(with_big):
-            self._refreshed[name] = known
-            return known
-        serial = known.serial if known is not None and known.value is value else next(self._numbers)
-        variable = Variable(value, serial)
+        if known is not None and known.value is value:
+            is_missing = sent and known.left_out
+            if not is_missing and known.unchanged(with_big):
+                self._refreshed[name] = known
+                return known
+            variable = Variable(value, known.serial)
+        else:
+            variable = Variable(value, next(self._numbers))
         if value is ABSENT:
-            if (known is not None and known.definition is not None) or not hasattr(builtins, name.variable):
+            was_sent = known is not None and known.definition is not None
+            if was_sent or not hasattr(builtins, name.variable):
                 variable.definition = self.define(Kind.ABSENT, name, b"")
         elif not sent and type(value) is not Unavailable and not is_light(value):
-            variable.left_out, variable.closed = True, False
-            text = (
-                f"{name.variable} was not sent with this task, because it is big and no submitted function names it. "
-                f"Name it in the function, pass it as an argument, or pass {FORK} to Executor"
-            )
-            variable.definition = self.define(Kind.LEFT_OUT, name, text.encode())
+            self._leave_out(name, variable)
         else:
             self._define_variable(name, variable)
         inherited = self._inherited.get(name)
@@ -273,103 +295,23 @@ class Variables:
         self._known[name] = self._refreshed[name] = variable
         return variable
 
-    # -- runners that are forks of the program -------------------------------------------------------------------------
-    def inherit(self, inheritance: Inheritance) -> None:
-        """Record all globals as the forked runners will have them."""
-        self.inheritance = inheritance
-        self.scan()
-        named = set(script.current().names)
-        for name in self.functions:
-            with suppress(Exception):
-                named.update(read.variable for read in self.survey(globals_of(name.module)[name.variable]).reads)
-        for module in self.modules:
-            for text, value in globals_of(module).copy().items():
-                name = GlobalName(module, text)
-                variable = Variable(value, next(self._numbers))
-                variable.definition = self.define(Kind.INHERITED, name, b"")
-                try:
-                    with recording() as references:
-                        self._survey_global(name, variable, sys.maxsize if text in named else MODERATE_BYTES_MAX)
-                except TooBig:
-                    variable.left_out, variable.closed = True, False  # sent by value if a later function names it
-                except Exception:  # nested too deeply, for example; then only a new assignment is detected
-                    variable.closed = False
-                inheritance.values[name], inheritance.serials[name] = value, variable.serial
-                if not references.handles:
-                    self._known[name] = self._inherited[name] = variable
-
-    def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
-        """Return a pickler that has noted the script's functions and classes in an inherited value. Raises: TooBig."""
-        assert self.inheritance is not None
-        surveyor = self.inheritance.surveyor(self.names, lambda _: False, limit, value)
-        surveyor.dumps(value)
-        return surveyor
-
-    def _survey_global(self, name: GlobalName, variable: Variable, limit: int) -> None:
-        value, inheritance = variable.value, self.inheritance
-        assert inheritance is not None
-        if type(value) in PLAIN or name.variable == "__builtins__":
-            variable.closed = value is not None and name not in self.stored
-            return
-        surveyor = None if is_long_and_plain(value) else self.survey(value, limit)
-        if not is_frozen(value):
-            inheritance.snapshots[name] = self._snapshot(value)
-            variable.detector.add_snapshot(inheritance.snapshots[name])
+    def _leave_out(self, name: GlobalName, variable: Variable) -> None:
+        """Define a big global as a text, which explains to a task that uses it why it is missing."""
+        variable.left_out = True
         variable.closed = False
-        if surveyor is not None:
-            for cls in surveyor.classes:
-                for attribute in vars(cls).keys() - CLASS_CACHES:
-                    inheritance.note_attribute(cls, attribute, self._track_attribute(attribute, vars(cls)[attribute]))
-            self._track_parts(name, variable, surveyor)
-
-    def _track_attribute(self, name: str, value: Any) -> ChangeDetector:
-        detector = ChangeDetector()
-        if name[:2] != "__" and not is_frozen(value):
-            with suppress(Exception):
-                if self._is_comparable(value):
-                    detector.add_snapshot(self._snapshot(value))
-                self.survey(value, MODERATE_BYTES_MAX)
-        return detector
-
-    def _is_comparable(self, value: Any) -> bool:
-        """Return False, after a fork, for the objects that libraries put into a class, such as validators."""
-        kind = type(value)
-        return self.inheritance is None or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
-
-    # -- definitions --------------------------------------------------------------------------------------------------
-    def define(self, kind: Kind, name: GlobalName, data: bytes) -> Definition:
-        return Definition(self.key(), pack(kind, name, data), f"{name.module.lstrip('=')}:{name.variable}")
-
-    def forget_modules(self, gone: set[str]) -> None:
-        """Drop these modules, and every variable that reads one of their globals."""
-        self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
-        self.names = {key: name for key, name in self.names.items() if name.module not in gone}
-        for names in (self.functions, self.wanted):
-            for name in [name for name in names if name.module in gone]:
-                del names[name]
-        self.stored = {name for name in self.stored if name.module not in gone}
-        for name, variable in list(self._known.items()):
-            if name.module in gone or any(read.module in gone for read in variable.reads):
-                del self._known[name]
-                self._aliases.forget(name)
-        self._scattered = [name for name in self._scattered if name in self._known]
-
-    def forget_scattered(self) -> bool:
-        """Drop the handles that the program has dropped. Return whether there were any."""
-        gone = [
-            name
-            for name in self._scattered
-            if globals_of(name.module).get(name.variable) is not self._known[name].value
-        ]
-        for name in gone:
-            self._known.pop(name, None)
-            self._aliases.forget(name)
-        self._scattered = [name for name in self._scattered if name in self._known]
-        return bool(gone)
+        text = (
+            f"{name.variable} was not sent with this task, because it is big and no submitted function names it. "
+            f"Name it in the function, pass it as an argument, or pass {FORK} to Executor"
+        )
+        variable.definition = self.define(Kind.LEFT_OUT, name, text.encode())
 
     # -- pickling one global -------------------------------------------------------------------------------------------
     def _define_variable(self, name: GlobalName, variable: Variable) -> None:
-        """Pickle a global and track what its pickle depends on. Raises: Unpicklable, if it keeps changing."""
+        """Pickle a global and track what its pickle depends on.
+
+        Raises:
+            Unpicklable: If it keeps changing.
+        """
         value = variable.value
         if type(value) in PLAIN:
             variable.definition = self.define(Kind.GLOBAL, name, plain_pickle(value))
@@ -419,34 +361,35 @@ class Variables:
             if is_being_changed(error):
                 raise
             variable.detector = ChangeDetector()
-            described = "a class" if issubclass(type(value), type) else f"a {type(value).__name__}"
-            reason = f"the global {name.variable}, {described}, is not available here: {error}. {REMEDY}"
-            placeholder = (
-                Evaluated(unavailable_class, name.variable, reason) if described == "a class" else Unavailable(reason)
-            )
-            return Kind.GLOBAL, plain_pickle(placeholder)
+            return Kind.GLOBAL, plain_pickle(_placeholder(name, value, error))
         variable.referred = pickler.referred
-        return Kind.GLOBAL if frozen else Kind.DATA, data
+        if frozen:
+            return Kind.GLOBAL, data
+        return Kind.DATA, data
 
     def _dump_without_content(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes] | None:
         """Return the kind and data for a global that a runner can find or create itself, or None for any other."""
-        value, first = variable.value, self.name_of(variable.value)
+        value = variable.value
+        first = self.name_of(value)
         base = self._base_of_view(value)
         if base is not None or first not in (None, name):  # a view of another global, or another name for it
             other = base or first
             assert other is not None
-            variable.reads, variable.referred = (other,), {other: globals_of(other.module)[other.variable]}
+            variable.reads = (other,)
+            variable.referred = {other: globals_of(other.module)[other.variable]}
             variable.closed = True
             # It must be bound again whenever the other one is.
             if not is_frozen(value) and not _is_unseeded(other, value):
                 variable.detector.add_snapshot(self._snapshot(variable.referred[other]))
             reference = Reference(other)
-            return Kind.GLOBAL, plain_pickle(_view(value, variable.referred[other], reference) if base else reference)
-        if (imported := self.exports.name_of(value)) is not None:
+            if base is not None:
+                return Kind.GLOBAL, plain_pickle(_view(value, variable.referred[other], reference))
+            return Kind.GLOBAL, plain_pickle(reference)
+        imported = self.exports.name_of(value)
+        if imported is not None:
             return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable)))
         if _is_unseeded(name, value):
-            bits = getattr(value, "bit_generator", None)
-            return Kind.GLOBAL, plain_pickle(Evaluated(type(value), *([] if bits is None else [Evaluated(type(bits))])))
+            return Kind.GLOBAL, plain_pickle(_new_generator(value))
         return None
 
     def _base_of_view(self, value: Any) -> GlobalName | None:
@@ -458,7 +401,9 @@ class Variables:
             return None
         functions = [globals_of(module).get(text) for module, text in self.functions]
         codes = [analyze(one.__code__) for one in functions if type(one) is types.FunctionType]
-        return name if name in self.wanted or any(name.variable in code.reads for code in codes) else None
+        if name in self.wanted or any(name.variable in code.reads for code in codes):
+            return name
+        return None
 
     def _content_of_imported(self, name: GlobalName, imported: GlobalName, variable: Variable) -> bytes:
         """Return the pickle of an imported object that the program may have changed; empty to use it as imported."""
@@ -470,7 +415,8 @@ class Variables:
         if not is_data and id(value) not in self.exports.own:
             return b""
         source = script.current()
-        bytes_max = None if name.variable in source.changed or not source.body else MODERATE_BYTES_MAX
+        may_be_changed = name.variable in source.changed or not source.body
+        bytes_max = None if may_be_changed else MODERATE_BYTES_MAX
         try:
             data, pickler = self._dump(UNNAMED, variable, bytes_max=bytes_max)
             variable.detector.add_snapshot(self._snapshot(value))
@@ -501,6 +447,7 @@ class Variables:
     def _dump(
         self, name: GlobalName, variable: Variable, *, lenient: bool = False, bytes_max: int | None = None
     ) -> tuple[bytes, Pickler]:
+        """Pickle a global once. Return the data, and the pickler, which has noted what the value refers to."""
         value = variable.value
         root = Contents(value) if type(value) in CONTAINERS else value
         pickler = Pickler(
@@ -522,6 +469,7 @@ class Variables:
         return Pickler(FINGERPRINT, self.names, keep, lenient=True).dumps(value)
 
     def _snapshot(self, value: Any) -> Snapshot:
+        """Record a value's state, in order to tell later whether it has changed."""
         if self.inheritance is None:
             return snapshot(value, self.fingerprint)
         if is_long_and_plain(value):
@@ -545,9 +493,120 @@ class Variables:
             variable.closed = frozen and harmless and self._is_harmless(name, variable.value)
 
     def _is_harmless(self, name: GlobalName, value: Any) -> bool:
+        """Return whether an immutable global stays as it is: no function assigns it, or it is a harmless module."""
         if type(value) is types.ModuleType:
             return value.__name__.partition(".")[0] in HARMLESS_MODULES
         return name not in self.stored
+
+    # -- runners that are forks of the program -------------------------------------------------------------------------
+    def inherit(self, inheritance: Inheritance) -> None:
+        """Record all globals as the forked runners will have them."""
+        self.inheritance = inheritance
+        self.scan()
+        named = set(script.current().names)
+        for name in self.functions:
+            with suppress(Exception):
+                named.update(read.variable for read in self.survey(globals_of(name.module)[name.variable]).reads)
+        for module in self.modules:
+            for text, value in globals_of(module).copy().items():
+                name = GlobalName(module, text)
+                variable = Variable(value, next(self._numbers))
+                variable.definition = self.define(Kind.INHERITED, name, b"")
+                limit = sys.maxsize if text in named else MODERATE_BYTES_MAX
+                try:
+                    with recording() as references:
+                        self._survey_global(name, variable, limit)
+                except TooBig:
+                    variable.left_out = True  # sent by value if a later function names it
+                    variable.closed = False
+                except Exception:  # nested too deeply, for example; then only a new assignment is detected
+                    variable.closed = False
+                inheritance.values[name] = value
+                inheritance.serials[name] = variable.serial
+                if not references.handles:
+                    self._known[name] = self._inherited[name] = variable
+
+    def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
+        """Return a pickler that has noted the script's functions and classes in an inherited value.
+
+        Raises:
+            TooBig: The value's pickle would have more than `limit` bytes.
+        """
+        assert self.inheritance is not None
+        surveyor = self.inheritance.surveyor(self.names, lambda _: False, limit, value)
+        surveyor.dumps(value)
+        return surveyor
+
+    def _survey_global(self, name: GlobalName, variable: Variable, limit: int) -> None:
+        """Prepare to detect changes of a global after the fork, without sending it."""
+        value = variable.value
+        inheritance = self.inheritance
+        assert inheritance is not None
+        if type(value) in PLAIN or name.variable == "__builtins__":
+            variable.closed = value is not None and name not in self.stored
+            return
+        surveyor = None
+        if not is_long_and_plain(value):
+            surveyor = self.survey(value, limit)
+        if not is_frozen(value):
+            inheritance.snapshots[name] = self._snapshot(value)
+            variable.detector.add_snapshot(inheritance.snapshots[name])
+        variable.closed = False
+        if surveyor is not None:
+            for cls in surveyor.classes:
+                for attribute in vars(cls).keys() - CLASS_CACHES:
+                    inheritance.note_attribute(cls, attribute, self._track_attribute(attribute, vars(cls)[attribute]))
+            self._track_parts(name, variable, surveyor)
+
+    def _track_attribute(self, name: str, value: Any) -> ChangeDetector:
+        """Return a detector for changes inside the value of an inherited class attribute."""
+        detector = ChangeDetector()
+        if name[:2] != "__" and not is_frozen(value):
+            with suppress(Exception):
+                if self._is_comparable(value):
+                    detector.add_snapshot(self._snapshot(value))
+                self.survey(value, MODERATE_BYTES_MAX)
+        return detector
+
+    def _is_comparable(self, value: Any) -> bool:
+        """Return whether a value is watched for changes.
+
+        After a fork, that excludes the objects that libraries put into a class, such as validators.
+        """
+        kind = type(value)
+        return self.inheritance is None or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
+
+    # -- definitions --------------------------------------------------------------------------------------------------
+    def define(self, kind: Kind, name: GlobalName, data: bytes) -> Definition:
+        """Return a definition of a global, with a new key."""
+        return Definition(self.key(), pack(kind, name, data), f"{name.module.lstrip('=')}:{name.variable}")
+
+    def forget_modules(self, gone: set[str]) -> None:
+        """Drop these modules, and every variable that reads one of their globals."""
+        self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
+        self.names = {key: name for key, name in self.names.items() if name.module not in gone}
+        for names in (self.functions, self.wanted):
+            for name in [name for name in names if name.module in gone]:
+                del names[name]
+        self.stored = {name for name in self.stored if name.module not in gone}
+        for name, variable in list(self._known.items()):
+            if name.module in gone or any(read.module in gone for read in variable.reads):
+                del self._known[name]
+                self._aliases.forget(name)
+        self._scattered = [name for name in self._scattered if name in self._known]
+
+    def forget_scattered(self) -> bool:
+        """Drop the handles that the program has dropped. Return whether there were any."""
+        gone = [
+            name
+            for name in self._scattered
+            if globals_of(name.module).get(name.variable) is not self._known[name].value
+        ]
+        for name in gone:
+            self._known.pop(name, None)
+            self._aliases.forget(name)
+        self._scattered = [name for name in self._scattered if name in self._known]
+        return bool(gone)
 
     # -- pickling arguments --------------------------------------------------------------------------------------------
     def dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
@@ -564,7 +623,26 @@ class Variables:
         return payload.BY_NAME in data or any(module in data for module in self.others)
 
 
+def _placeholder(name: GlobalName, value: Any, error: Exception) -> Evaluated | Unavailable:
+    """Return the object that is sent in place of a global that cannot be pickled."""
+    if issubclass(type(value), type):
+        reason = f"the global {name.variable}, a class, is not available here: {error}. {REMEDY}"
+        return Evaluated(unavailable_class, name.variable, reason)
+    return Unavailable(
+        f"the global {name.variable}, a {type(value).__name__}, is not available here: {error}. {REMEDY}"
+    )
+
+
+def _new_generator(generator: Any) -> Evaluated:
+    """Return an object that unpickles as a new, unseeded random generator of the same type."""
+    bits = getattr(generator, "bit_generator", None)  # NumPy's generators wrap one
+    if bits is None:
+        return Evaluated(type(generator))
+    return Evaluated(type(generator), Evaluated(type(bits)))
+
+
 def _view(view: Any, base: Any, reference: Reference) -> Evaluated:
+    """Return an object that unpickles as the same view of the runner's copy of the array `base`."""
     offset = view.__array_interface__["data"][0] - base.__array_interface__["data"][0]
     return Evaluated(type(view), view.shape, view.dtype, reference, offset, view.strides)
 
@@ -579,6 +657,7 @@ def _is_unseeded(name: GlobalName, value: Any) -> bool:
 
 
 def _is_wrapper(value: Any) -> bool:
+    """Return whether a callable object wraps a function, as the result of `functools.cache` does."""
     try:
         return hasattr(value, "__wrapped__")
     except Exception:  # a proxy whose object is not available
@@ -589,6 +668,7 @@ _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse"
 
 
 def _is_moderate_data(value: Any) -> bool:
+    """Return whether a value has a known type of data, and a pickle of at most MODERATE_BYTES_MAX."""
     module = str(type(value).__module__)
     if module not in _DATA_MODULES and not module.startswith(("pandas", "numpy")) and not goes_by_value(module):
         return False

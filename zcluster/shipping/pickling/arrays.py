@@ -51,14 +51,18 @@ _files: Final[weakref.WeakKeyDictionary[mmap.mmap, MappedFile | None]] = weakref
 
 def reduce_copy(array: Any) -> Any:
     """Reduce an array to a writable copy. Protocol 5 alone would keep a read-only array read-only."""
-    return (array if array.flags.writeable else array.copy(order="K")).__reduce_ex__(5)
+    if not array.flags.writeable:
+        array = array.copy(order="K")
+    return array.__reduce_ex__(5)
 
 
 def reduce_result(array: Any) -> Any:
+    """Reduce an array in a task's result to a copy, unless a `policy` is set."""
     return (policy.get() or reduce_copy)(array)
 
 
 def reduce_argument(array: Any) -> Any:
+    """Reduce an array in a task's arguments like a result, but keep a writable `memmap` shared, with a warning."""
     if type(array) is not sys.modules["numpy"].memmap or not array.flags.writeable or policy.get() is not None:
         return reduce_result(array)
     file = mapped_file(array)
@@ -69,8 +73,11 @@ def reduce_argument(array: Any) -> Any:
 
 
 def reduce_global(array: Any) -> Any:
+    """Reduce an array in a global: to the same view if it maps a file, or else as NumPy does."""
     file = mapped_file(array)
-    return array.__reduce_ex__(5) if file is None else reduce_mapped(array, file)
+    if file is None:
+        return array.__reduce_ex__(5)
+    return reduce_mapped(array, file)
 
 
 def mapped_file(array: Any) -> MappedFile | None:
@@ -78,7 +85,9 @@ def mapped_file(array: Any) -> MappedFile | None:
     owner = _mapping_of(array.base)
     if owner is None or not array.size or array.dtype.hasobject:
         return None
-    if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
+    known = _files.get(owner)
+    is_replaced = known is not None and _inode(known.path) != known.inode
+    if owner not in _files or is_replaced:
         _files[owner] = _find_file(array)
     return _files[owner]
 
@@ -90,17 +99,21 @@ def _mapping_of(owner: Any) -> mmap.mmap | None:
             kept = owner._objects.values() if type(owner._objects) is dict else [owner._objects]
             buffer = next((one for one in kept if type(one) is memoryview), None)
             owner = buffer if owner._b_base_ is None else owner._b_base_
+        elif type(owner) is memoryview:
+            owner = owner.obj
         else:
-            owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+            owner = getattr(owner, "base", None)
     return owner
 
 
 def loses_sharing(value: Any) -> bool:
     """Return whether a global is a writable view of shared memory, of which a task would get a copy."""
     if hasattr(type(value), "_b_base_"):  # of `ctypes`; `multiprocessing` wraps those that it can send
-        is_lost = _mapping_of(value) is not None and not hasattr(value, "_wrapper")
-        if not is_lost or (ranges := platform.mapped_ranges()) is None:
-            return is_lost
+        if _mapping_of(value) is None or hasattr(value, "_wrapper"):
+            return False
+        ranges = platform.mapped_ranges()
+        if ranges is None:
+            return True
         address = sys.modules["ctypes"].addressof(value)
         return any(one.shared and one.writable and one.start <= address < one.end for one in ranges)
     if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None) or _mapping_of(value.base) is None:
@@ -121,13 +134,15 @@ def _inode(path: str) -> int | None:
 
 def _find_file(array: Any) -> MappedFile | None:
     """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
-    address, ranges = array.__array_interface__["data"][0], platform.mapped_ranges()
+    address = array.__array_interface__["data"][0]
+    ranges = platform.mapped_ranges()
     if ranges is None:
         return _file_of_memmap(array)
     for mapped in ranges:
         if mapped.start <= address < mapped.end and mapped.shared:
             path = platform.path_of_mapping(mapped)
-            if (inode := _inode(path)) is not None:
+            inode = _inode(path)
+            if inode is not None:
                 return MappedFile(path, inode, mapped.start - mapped.offset, mapped.writable)
     return None
 
@@ -137,9 +152,13 @@ def _file_of_memmap(array: Any) -> MappedFile | None:
     root = array
     while hasattr(root.base, "base"):
         root = root.base
-    mode, path = getattr(root, "mode", "r+" if root.flags.writeable else "r"), getattr(root, "filename", None)
-    if mode != "c" and path is not None and (inode := _inode(path)) is not None and _is_open(path):
-        return MappedFile(os.fspath(path), inode, root.__array_interface__["data"][0] - root.offset, mode != "r")
+    mode = getattr(root, "mode", "r+" if root.flags.writeable else "r")
+    path = getattr(root, "filename", None)
+    if mode != "c" and path is not None:  # "c" is copy-on-write, which shares no writes
+        inode = _inode(path)
+        if inode is not None and _is_open(path):
+            origin = root.__array_interface__["data"][0] - root.offset
+            return MappedFile(os.fspath(path), inode, origin, writable=mode != "r")
     if mode not in ("c", "r"):
         warnings.warn(UNKNOWN_FILE, RuntimeWarning, stacklevel=1)
     return None
@@ -166,7 +185,11 @@ def reduce_mapped(array: Any, file: MappedFile) -> Any:
 
 
 def open_mapped(kind: Any, path: str, inode: int, mode: Any, start: int, size: int, layout: tuple[Any, ...]) -> Any:
-    """Map the view that `reduce_mapped` described. Raises: FileNotFoundError."""
+    """Map the view that `reduce_mapped` described.
+
+    Raises:
+        FileNotFoundError: The file does not exist.
+    """
     import numpy
 
     if _inode(path) != inode:

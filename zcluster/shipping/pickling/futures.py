@@ -57,7 +57,11 @@ def collecting() -> Iterator[Futures]:
 
 
 def reduce_future(future: Any) -> tuple[Any, ...]:
-    """Reduce a future to the gap for its result. Raises: Unpicklable, outside `collecting`."""
+    """Reduce a future to the gap for its result.
+
+    Raises:
+        Unpicklable: Raised outside `collecting`.
+    """
     futures = current.futures
     if futures is None:
         raise Unpicklable(MISPLACED)

@@ -95,7 +95,11 @@ def forget_old_modules() -> set[str]:
 
 
 def globals_of(module: str) -> dict[str, Any]:
-    """Return the globals of a module, importing or creating it if necessary. Raises: ImportError."""
+    """Return the globals of a module, importing or creating it if necessary.
+
+    Raises:
+        ImportError: The module is not sent by value, and cannot be imported.
+    """
     if module == MAIN:
         return vars(sys.modules["__main__"])
     if not module.startswith("="):

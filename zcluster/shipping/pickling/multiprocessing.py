@@ -111,7 +111,11 @@ class _Owner:
                     semaphore.release()
 
     def _operate(self, peer: socket.socket, semaphore: Any, operation: str, arguments: list[Any]) -> None:
-        """Run an operation and send its answer. Raises: OSError if the runner is gone; nothing stays acquired."""
+        """Run an operation and send its answer.
+
+        Raises:
+            OSError: If the runner is gone; nothing stays acquired.
+        """
         try:
             if operation == "acquire":
                 answer: Any = _acquire(peer, semaphore, *arguments)
@@ -129,7 +133,11 @@ class _Owner:
 
 
 def _acquire(peer: socket.socket, semaphore: Any, block: bool, timeout_s: float | None) -> bool:
-    """Acquire a semaphore for a runner. Raises: OSError if the runner goes away while it waits."""
+    """Acquire a semaphore for a runner.
+
+    Raises:
+        OSError: If the runner goes away while it waits.
+    """
     if not block:
         return bool(semaphore.acquire(False))
     give_up = None if timeout_s is None else time.monotonic() + timeout_s
@@ -286,7 +294,11 @@ _ERRORS: Final = {"ValueError": ValueError, "AssertionError": AssertionError, "L
 
 
 def _ask(object_id: ObjectId, operation: str, *arguments: Any) -> tuple[Any, int]:
-    """Send a request to the owner. Return its answer, and a descriptor or -1. Raises: OSError if the owner is gone."""
+    """Send a request to the owner. Return its answer, and a descriptor or -1.
+
+    Raises:
+        OSError: If the owner is gone.
+    """
     address, number = object_id
     by_address: dict[str, socket.socket] = _connections.__dict__
     connection = by_address.get(address)

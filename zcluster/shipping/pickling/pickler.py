@@ -100,7 +100,9 @@ def _source(function: types.FunctionType) -> tuple[tuple[str, int, list[str]], .
     lines = linecache.getlines(code.co_filename, function.__globals__) or _typed_lines(code.co_filename)
     last = max((line or 0 for _, _, line in code.co_lines()), default=0)
     text = lines[code.co_firstlineno - 1 : last]
-    return ((code.co_filename, code.co_firstlineno - 1, text),) if text else ()
+    if not text:
+        return ()
+    return ((code.co_filename, code.co_firstlineno - 1, text),)
 
 
 def _submodules(module: types.ModuleType, names: set[str]) -> Iterator[str]:
@@ -129,6 +131,7 @@ def reduce_exception(error: BaseException) -> Any:
 
 
 def _reduce_method(method: types.MethodType) -> Any:
+    """Reduce a bound method to a look-up in its object if that finds it, or else to its function and object."""
     name = getattr(method.__func__, "__name__", "")
     if getattr(method.__self__, name, None) == method:
         return getattr, (method.__self__, name)
@@ -158,8 +161,13 @@ def _multiprocessing_support() -> Any:
 @functools.cache
 def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], Any]]:
     """Return the dispatch table. `shared` is the number of reducers in `multiprocessing`, as a key for the cache."""
-    own = {**REDUCERS, **special_types.GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
-    return ChainMap(own, _multiprocessing_support().reducers() if shared else {}, cloudpickle_internals.reducers())
+    own = dict(REDUCERS)
+    if of_globals:
+        own.update(special_types.GLOBAL_REDUCERS)
+    of_multiprocessing = {}
+    if shared:
+        of_multiprocessing = _multiprocessing_support().reducers()
+    return ChainMap(own, of_multiprocessing, cloudpickle_internals.reducers())
 
 
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
@@ -283,8 +291,14 @@ class Pickler(pickle.Pickler):
             self.name_of = find_name  # type: ignore[method-assign, assignment]
 
     def dumps(self, value: Any) -> bytes:
-        """Return the value's pickle. Raises: any error of pickling; TooBig."""
-        style, support = self._style, self._multiprocessing
+        """Return the value's pickle.
+
+        Raises:
+            TooBig: The pickle would exceed `bytes_max`.
+            Exception: Any error of pickling.
+        """
+        style = self._style
+        support = self._multiprocessing
         # The hooks are set only for this call: `pickle` calls one that exists for every object, and a lasting reference
         # from the pickler to itself would keep the data alive.
         if self._override is not None:
@@ -299,7 +313,9 @@ class Pickler(pickle.Pickler):
             self.reducer_override = self.persistent_id = _no_hook  # type: ignore[method-assign, assignment]
         del self.contents[id(value)]
         data = self._file.getvalue()
-        return data if style.receiver_has is None else classes.listing(self._numbered, self.classes) + data
+        if style.receiver_has is None:
+            return data
+        return classes.listing(self._numbered, self.classes) + data
 
     def reduce(self, value: Any) -> Any:
         """Return an object's reduction, or NotImplemented for that of the dispatch table or of the object itself."""
@@ -311,10 +327,14 @@ class Pickler(pickle.Pickler):
         name = self.name_of(value)
         if name is not None:
             return self.refer(name)
-        if self._inheritance is not None and (inherited := self._inheritance.reduction(value)) is not None:
-            return inherited
-        if replaced and (name := original_name(value)) is not None and not is_importable(value):
-            return original, tuple(name)
+        if self._inheritance is not None:
+            inherited = self._inheritance.reduction(value)
+            if inherited is not None:
+                return inherited
+        if replaced:
+            name = original_name(value)
+            if name is not None and not is_importable(value):
+                return original, tuple(name)
         if kind is types.FunctionType:
             return self._function(value, UNNAMED, 0)
         if issubclass(kind, type):
@@ -335,7 +355,9 @@ class Pickler(pickle.Pickler):
                 return Unavailable, (reason,)
         if is_future(value):
             return reduce_future(value)
-        return self._reduce_in_global(value) if self._style.keeps_identity else NotImplemented
+        if self._style.keeps_identity:
+            return self._reduce_in_global(value)
+        return NotImplemented
 
     reducer_override = reduce
 
@@ -344,7 +366,9 @@ class Pickler(pickle.Pickler):
         name = self._names.get(id(value))
         if name is None or globals_of(name.module).get(name.variable) is not value:
             return None
-        return name if self._style.keeps_identity or is_frozen(value) else None
+        if self._style.keeps_identity or is_frozen(value):
+            return name
+        return None
 
     def refer(self, name: GlobalName) -> Any:
         """Return the reduction to a global of the receiver."""
@@ -372,26 +396,41 @@ class Pickler(pickle.Pickler):
         return special_types.reduce_to_dictionary(value)
 
     def reduce_instance(self, value: Any) -> Any:
-        """Return the reduction of an object that is no function or class. Raises: any error of pickling."""
+        """Return the reduction of an object that is no function or class.
+
+        Raises:
+            Exception: Any error of pickling.
+        """
         if is_future(value):
             return reduce_future(value)
-        if self._style.keeps_identity and (reduced := self._reduce_in_global(value)) is not NotImplemented:
-            return reduced
+        if self._style.keeps_identity:
+            reduced = self._reduce_in_global(value)
+            if reduced is not NotImplemented:
+                return reduced
         reducer = self.dispatch_table.get(type(value))
-        return reducer(value) if reducer is not None else value.__reduce_ex__(5)
+        if reducer is None:
+            return value.__reduce_ex__(5)
+        return reducer(value)
 
     def _global(self, name: GlobalName, serial: int, value: Any) -> Any:
+        """Reduce the root: the value itself, which the receiver binds to its name before it builds the content."""
         if type(value) is types.FunctionType:
             if name.variable and is_importable(value):
                 return NotImplemented
             if not name.variable or original_name(value) is None:
                 return self._function(value, name, serial)
-        if self._inheritance is not None and (inherited := self._inheritance.reduction(value)) is not None:
-            return inherited
-        if name.variable and replaced and (known := original_name(value)) is not None:
-            return original, tuple(known)
+        if self._inheritance is not None:
+            inherited = self._inheritance.reduction(value)
+            if inherited is not None:
+                return inherited
+        if name.variable and replaced:
+            known = original_name(value)
+            if known is not None:
+                return original, tuple(known)
         if issubclass(type(value), type):
-            return self._class(value, name) if name.variable else self._class_by_value(value, name)
+            if name.variable:
+                return self._class(value, name)
+            return self._class_by_value(value, name)
         if type(value) is types.ModuleType and goes_by_value(value.__name__):
             return self._module(value)
         reduced = self.reduce_instance(value)
@@ -402,6 +441,7 @@ class Pickler(pickle.Pickler):
         return (make_global, (tuple(name), *reduced[:2]), *reduced[2:])
 
     def _module(self, module: types.ModuleType) -> Any:
+        """Reduce a module that is sent by value to a look-up. The receiver then needs all of its globals."""
         name = module_name(vars(module))
         if "#" in name:
             return NotImplemented
@@ -434,6 +474,7 @@ class Pickler(pickle.Pickler):
 
     # -- functions ----------------------------------------------------------------------------------------------------
     def _function(self, function: types.FunctionType, name: GlobalName, serial: int) -> Any:
+        """Reduce a function by value, unless the receiver can find it. `serial` is 0 for any but the root."""
         if not serial:
             if function.__globals__ is vars(rebuild) or is_importable(function):
                 return NotImplemented
@@ -451,9 +492,13 @@ class Pickler(pickle.Pickler):
         cells = function.__closure__ or ()
         contents = tuple(cell_content(cell) for cell in cells)
         reachable = [*(namespace.get(read) for read in code.reads), *(content[0] for content in contents if content)]
+        imports: list[str] = []
+        for value in reachable:
+            if type(value) is types.ModuleType:
+                imports += _submodules(value, code.names)
         state = {
             "cells": tuple(tuple(map(_by_name_if_exported, content)) for content in contents),
-            "imports": tuple(s for m in reachable if type(m) is types.ModuleType for s in _submodules(m, code.names)),
+            "imports": tuple(imports),
             "source": _source(function),
             "attributes": special_types.attributes_of(function),
             "__defaults__": function.__defaults__,
@@ -486,6 +531,7 @@ class Pickler(pickle.Pickler):
 
     # -- classes ------------------------------------------------------------------------------------------------------
     def _class(self, cls: type, name: GlobalName) -> Any:
+        """Reduce a class to a reference if the receiver has it or can make it, or else by value."""
         if self._style.receiver_has is not None and self._style.receiver_has(cls):
             self._numbered.append(cls)
             return by_number(cls)
@@ -496,8 +542,12 @@ class Pickler(pickle.Pickler):
         if self._inheritance is not None and self._inheritance.has_class(cls):
             self.classes.append(cls)
             changes = self._inheritance.changes_of(cls)
-            return (*by_number(cls), changes, None, None, patch_class) if any(changes) else by_number(cls)
-        reduced = special_types.derived_ctype(cls) or (None if name.variable else self._through_class(cls))
+            if any(changes):
+                return (*by_number(cls), changes, None, None, patch_class)
+            return by_number(cls)
+        reduced: Any = special_types.derived_ctype(cls)
+        if reduced is None and not name.variable:
+            reduced = self._through_class(cls)
         if reduced is not None:
             return reduced
         if cls in special_types.UNNAMED_TYPES:
@@ -517,6 +567,7 @@ class Pickler(pickle.Pickler):
         return make_class, (tuple(name), parts.make, args), state, None, None, set_class
 
     def _annotation_reads(self, cls: type, annotations: dict[str, Any]) -> tuple[tuple[str, ...], ...] | None:
+        """Note and return the script's globals that a class names in its annotations; None if there are none."""
         if cls.__module__ not in MAIN_MODULES:
             return None
         names = classes.names_in_annotations(annotations.values())
@@ -528,7 +579,9 @@ class Pickler(pickle.Pickler):
 def _has_pickling_hooks(value: Any) -> bool:
     """Return whether the value is a plain instance of a class of the program that customizes its pickling."""
     kind = type(value)
-    own = {name for cls in kind.__mro__[:-1] for name in vars(cls)}
+    own: set[str] = set()
+    for cls in kind.__mro__[:-1]:
+        own.update(vars(cls))
     if own & {"__reduce__", "__reduce_ex__"} or not own & {"__getstate__", "__getattr__", "__new__"}:
         return False
     if "__setstate__" in own and "__getstate__" not in own:
@@ -537,8 +590,11 @@ def _has_pickling_hooks(value: Any) -> bool:
 
 
 def _by_name_if_exported(value: Any) -> Any:
+    """Replace a method that its module offers as a function, such as `random.random`, by a reference."""
     name = exported_method(value)
-    return value if name is None else Reference(name)
+    if name is None:
+        return value
+    return Reference(name)
 
 
 def _no_hook(value: Any, /) -> Any:

@@ -286,7 +286,11 @@ def baselines(attributes: Mapping[str, Any]) -> dict[str, bytes | None]:
 
 
 def own_class(number: str, name: str) -> type:
-    """Return the class that this process knows under that number. Raises: LookupError."""
+    """Return the class that this process knows under that number.
+
+    Raises:
+        LookupError: The class no longer exists.
+    """
     cls = cloudpickle_internals.numbered_classes().get(number)
     if cls is None:
         raise LookupError(f"the class {name} no longer exists in this process")

@@ -211,7 +211,11 @@ def _reduce_type_variable(variable: Any) -> Any:
 
 
 def reduce_by_base(value: Any) -> Any:
-    """Reduce the objects whose exact type is not known in advance. Returns: NotImplemented for all others."""
+    """Reduce the objects whose exact type is not known in advance.
+
+    Returns:
+        NotImplemented for all others.
+    """
     kind = type(value)
     if issubclass(kind, threading.local) and kind.__reduce__ is object.__reduce__:
         code = getattr(kind.__init__, "__code__", None)

@@ -29,7 +29,7 @@ _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|re
 
 
 class Effects:
-    """What a call of a library's function, or of a method of one of its objects, may change.
+    """The state that a call of a library's function, or of a method of one of its objects, may change.
 
     Args:
         is_call: False for an assignment to an item of `target`.
@@ -47,7 +47,10 @@ class Effects:
     def __init__(self, target: ModuleAttribute, is_call: bool, is_chain: bool) -> None:
         self.state: set[int | str] = set()
         self.places: dict[int | str, ModuleAttribute] = {}
-        self.opaque, self.delegates, self.writes, self.changes_its_object = is_chain, False, False, False
+        self.opaque = is_chain
+        self.delegates = False
+        self.writes = False
+        self.changes_its_object = False
         self._package = target.module.partition(".")[0]
         self._home: object = target.module
         try:
@@ -62,6 +65,7 @@ class Effects:
             self.opaque = True
 
     def _add_call(self, function: Any, owner: ModuleAttribute) -> None:
+        """Add the effects of the script's call. `owner` is the module or object that the function belongs to."""
         self.writes = isinstance(owner.value, types.FunctionType)  # as `patch.stopall` does
         self._home = getattr(function, "__module__", None) or id(owner.value)
         code = getattr(_unwrapped(function), "__code__", None)
@@ -94,7 +98,9 @@ class Effects:
         ]
 
     def _add_function(self, function: Any, depth: int) -> None:
-        if not is_frozen(owner := getattr(function, "__self__", None)):
+        """Add the effects of a function. At `depth` 0 the script calls it, at 1 that function does, and so on."""
+        owner = getattr(function, "__self__", None)
+        if not is_frozen(owner):
             self.state.add(id(owner))
         function = _unwrapped(function)
         package = str(getattr(function, "__module__", None) or "builtins").partition(".")[0]
@@ -106,7 +112,9 @@ class Effects:
             self._add_code(function, depth)
 
     def _add_code(self, function: types.FunctionType, depth: int) -> None:
-        module, code = module_name(function.__globals__), analyze(function.__code__)
+        """Add the globals that a Python function assigns, the objects that it reads, and the functions it calls."""
+        module = module_name(function.__globals__)
+        code = analyze(function.__code__)
         self.writes |= _writes(function)
         self.delegates |= not code.imports <= _STATELESS
         for name in code.stores:
@@ -118,15 +126,19 @@ class Effects:
         read += self._attributes_of(read, code.names)
         if depth < DEPTH_MAX:
             self._add_stored_attributes(function, module)
-        cells = [(None, value) for cell in function.__closure__ or () for value in cell_content(cell)]
-        for place, value in [*cells, *((one, one.value) for one in read)]:
+        referred: list[tuple[ModuleAttribute | None, Any]] = []
+        for cell in function.__closure__ or ():
+            referred += [(None, value) for value in cell_content(cell)]
+        referred += [(place, place.value) for place in read]
+        for place, value in referred:
             if callable(value) and not isinstance(value, type):
                 if depth < DEPTH_MAX:
                     self._add_function(value, depth + 1)
                     if place and isinstance(getattr(value, "__self__", None), type) and _writes(_unwrapped(value)):
                         self._add_class_registries(place.owner, _unwrapped(value))
             elif not is_frozen(value):
-                self._add_object(value, place if depth < DEPTH_MAX and _writes(function) else None)
+                is_to_be_sent = depth < DEPTH_MAX and _writes(function)
+                self._add_object(value, place if is_to_be_sent else None)
 
     def _attributes_of(self, read: list[ModuleAttribute], names: Set[str]) -> list[ModuleAttribute]:
         """Return the attributes with these names of the library's modules and classes, and of the classes in those."""
@@ -138,7 +150,9 @@ class Effects:
             package = _package_of(value)
             self.delegates |= package not in (self._package, *_STATELESS)
             if package == self._package:
-                present = names & {name for one in getattr(value, "__mro__", [value]) for name in vars(one)}
+                present: set[str] = set()
+                for namespace in map(vars, getattr(value, "__mro__", [value])):
+                    present.update(name for name in namespace if name in names)
                 inner = [ModuleAttribute(holder.module, (*holder.path, name)) for name in sorted(present)]
                 found += inner
                 if isinstance(value, types.ModuleType):
@@ -163,7 +177,7 @@ class Effects:
                 self._add_object(vars(cls.value)[name], ModuleAttribute(cls.module, (*cls.path, name)))
 
     def _add_object(self, value: Any, place: ModuleAttribute | None) -> None:
-        """Add a registry or a plain object, or the registries in a class."""
+        """Add a registry or a plain object, or the registries in a class. Without a `place`, it is not sent."""
         if isinstance(value, type):
             for name, attribute in vars(value).items():
                 if name[:2] != "__" and type(attribute) in CONTAINERS:
@@ -190,10 +204,12 @@ def _default_classes(function: types.FunctionType, module: str) -> list[ModuleAt
 
 
 def _unwrapped(function: Any) -> Any:
+    """Return the plain function behind a bound method and behind decorators."""
     return inspect.unwrap(getattr(function, "__func__", function))
 
 
 def _writes(function: Any) -> bool:
+    """Return whether a function may assign, delete or add something. Compiled code is assumed to."""
     if type(function) is not types.FunctionType:
         return True
     code = function.__code__

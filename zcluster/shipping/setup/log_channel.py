@@ -79,7 +79,11 @@ def _unpack(value: object) -> object:
 
 
 def _attributes(record: logging.LogRecord) -> dict[str, Any]:
-    """Return the record's attributes in a form that pickles. Raises: whatever formatting its message raises."""
+    """Return the record's attributes in a form that pickles.
+
+    Raises:
+        Exception: Whatever formatting its message raises.
+    """
     attributes = dict(vars(record))
     args, exc_info = attributes.pop("args"), attributes.pop("exc_info")
     if args and not (type(args) is tuple and all(type(one) in _PLAIN for one in args)):
@@ -100,11 +104,14 @@ unconfirmed: Final[set[str]] = set()
 
 
 def send(token: Token, record: logging.LogRecord, *, filtered: bool, text: str | None = None) -> None:
-    """Hand a record to the program. Raises: OSError, if it cannot be reached.
+    """Hand a record to the program.
 
     Args:
         filtered: the handler's filters have passed the record already.
         text: the record as the handler's formatter gives it, if that is known.
+
+    Raises:
+        OSError: If it cannot be reached.
     """
     message = pickle.dumps((token.number, _attributes(record), filtered, text), 5)
     with _sending:
@@ -140,7 +147,11 @@ _starting = threading.Lock()
 
 
 def listen() -> None:
-    """Start accepting records. Idempotent. Raises: OSError."""
+    """Start accepting records. Idempotent.
+
+    Raises:
+        OSError: A system call failed.
+    """
     with _starting:
         if not _sockets:
             listener = peers.listen(address, stream=True)

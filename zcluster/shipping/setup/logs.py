@@ -232,7 +232,11 @@ def serve(description: LoggingSetup) -> LoggingSetup:
 
 
 def before_fork() -> int:
-    """Note the set-up that forked runners will inherit. Returns: a number above those of all its tokens."""
+    """Note the set-up that forked runners will inherit.
+
+    Returns:
+        A number above those of all its tokens.
+    """
     global _at_fork
     _at_fork = describe()
     return next(_numbers)

@@ -396,7 +396,11 @@ class StateApplier:
         return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]
 
     def _new_value(self, name: str, path: SlotPath, slot: Slot, previous: Slot | None) -> Any:
-        """Return the value for a slot. Raises: an exception that says why the program's value is not available."""
+        """Return the value for a slot.
+
+        Raises:
+            Exception: The program's value is not available; the message says why.
+        """
         ours = value_at(sys.modules[name], path)
         if slot.action is Action.DELETE:
             return ABSENT

@@ -71,7 +71,8 @@ class SetupDescriber:
         self.detector = ChangeDetector()
         self.reflective = False
         self.pools = 0
-        self._variables, self._seeds = variables, seeds
+        self._variables = variables
+        self._seeds = seeds
         self._modules: dict[str, ModuleDescription] = {}
         self._assigned: dict[str, set[SlotPath]] = {}
         self._plan: Plan | None = None
@@ -97,7 +98,8 @@ class SetupDescriber:
         detector = ChangeDetector()
         detector.add_part(attrgetter("count"), own_modules.reloads, own_modules.reloads.count)
         own = own_modules.current()
-        before, plan = self._plan, self._current_plan(own)
+        before = self._plan
+        plan = self._current_plan(own)
         self._find_assigned(plan, own)
         self._variables.exports.scan(set(own))
         self._variables.exports.own = module_state.importable_objects(own, self._assigned)
@@ -119,8 +121,12 @@ class SetupDescriber:
             for name, described in self._modules.items()
             if described.state.slots and (name not in baseline.states or described.state != baseline.states[name])
         }
-        reads = [*self._read_by_settings, *(read for step in steps for read in step.reads)]
-        self.reads = tuple(dict.fromkeys([*reads, *(read for name in states for read in self._modules[name].reads)]))
+        reads = list(self._read_by_settings)
+        for step in steps:
+            reads += step.reads
+        for name in states:
+            reads += self._modules[name].reads
+        self.reads = tuple(dict.fromkeys(reads))
         parts = [
             {"sources": {name: one.source for name, one in own.items()}},
             {"steps": steps, "states": {name: state for name, state in states.items() if name not in named}},
@@ -130,6 +136,7 @@ class SetupDescriber:
         self._define([plain_pickle(part) for part in parts])
 
     def _define(self, parts: list[bytes]) -> None:
+        """Make a definition of each part. An unchanged part keeps its definition, so it is not sent again."""
         known = {definition.blob: definition for definition in self.definitions}
         blobs = [pack(Kind.SETUP, UNNAMED, part) for part in parts]
         made = [known.get(blob) or Definition(self._variables.key(), blob, "set-up") for blob in blobs]
@@ -137,6 +144,7 @@ class SetupDescriber:
             self.definitions = made
 
     def _current_plan(self, own: dict[str, own_modules.OwnModule]) -> Plan | None:
+        """Return the plan for the statements that have run so far; None inside a runner, which has no script."""
         if rebuild.receiver is not None:  # a task that submits tasks passes on what its runner has received
             self._steps = list(_received_steps)
             for name, state in _received_states.items():
@@ -144,16 +152,20 @@ class SetupDescriber:
             return None
         source = script.current()
         line = source.current_line()
-        moment = (sum((s.lineno < line) + ((s.end_lineno or 0) < line) for s in source.body), list(own.values()))
+        begun = sum(statement.lineno < line for statement in source.body)
+        ended = sum((statement.end_lineno or 0) < line for statement in source.body)
+        moment = (begun + ended, list(own.values()))
         if moment != self._planned_for:
             if source.edited and self._plan is None:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
-            self._plan, self._planned_for = Plan(own, self._seeds), moment
+            self._plan = Plan(own, self._seeds)
+            self._planned_for = moment
         return self._plan
 
     def _take_steps(self, plan: Plan, own: Container[str]) -> None:
         """Pickle the calls of a new plan, and warn once about each that it reports and no fork inherits."""
-        inheritance, self._steps = self._variables.inheritance, []
+        inheritance = self._variables.inheritance
+        self._steps = []
         for step in plan.steps:
             call = plan.calls.get(step)
             data, reads = self._dump((call.use.target.module, call.operations)) if call else (b"", ())
@@ -178,8 +190,9 @@ class SetupDescriber:
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
         """Collect assigned attributes. None is ever dropped, so that undoing a patch reaches the runners, too."""
-        for name, paths in ({} if plan is None else plan.assigned).items():
-            self._assigned.setdefault(name, set()).update(paths)
+        if plan is not None:
+            for name, paths in plan.assigned.items():
+                self._assigned.setdefault(name, set()).update(paths)
         for module in [value for value in _main_values() if type(value) is types.ModuleType]:
             name = module.__name__
             if name not in own and not goes_by_value(name) and is_copied(name):
@@ -190,6 +203,7 @@ class SetupDescriber:
             replaced.update(GlobalName(name, ".".join(map(str, path))) for path in paths)
 
     def _describe_modules(self, own: dict[str, own_modules.OwnModule], plan: Plan | None) -> None:
+        """Describe the data of the own modules and of those that the script assigns to, unless it is unchanged."""
         modules = {}
         for name in dict.fromkeys([*own, *filter(sys.modules.__contains__, self._assigned)]):
             made_from = (
@@ -208,6 +222,7 @@ class SetupDescriber:
         self._modules = modules
 
     def _read_settings(self, plan: Plan | None) -> None:
+        """Pickle the settings that differ from their defaults, or did so earlier. Costly ones are read on request."""
         requested = set(_received_settings if plan is None else plan.copied)
         if "register_error" in script.current().mentioned:
             requested.add("codec error handler")
@@ -227,8 +242,13 @@ class SetupDescriber:
             for name, one in values
             if name in self._settings or not settings.is_default(name, one)
         }
-        self._read_by_settings = [read for _, reads in dumped.values() for read in reads]
-        self._settings = {name: data for name, (data, _) in dumped.items()} | ({"NumPy seed": seed} if seed else {})
+        self._read_by_settings = []
+        self._settings = {}
+        for name, (data, reads) in dumped.items():
+            self._read_by_settings += reads
+            self._settings[name] = data
+        if seed:
+            self._settings["NumPy seed"] = seed
 
 
 def _main_values() -> list[Any]:
@@ -285,10 +305,18 @@ class SetupApplier:
             sys.meta_path.remove(self._importer)
 
     def _gather(self, kind: str) -> dict[str, Any]:
-        return {name: value for part in self._parts.values() for name, value in part.get(kind, {}).items()}
+        """Merge the entries of one kind, such as "settings", from all parts of the set-up."""
+        entries: dict[str, Any] = {}
+        for part in self._parts.values():
+            entries.update(part.get(kind, {}))
+        return entries
 
     def apply(self, changed_files: list[str]) -> None:
-        """Apply what `read` has loaded. Raises: RuntimeWarning, if the program turns warnings into errors."""
+        """Apply what `read` has loaded.
+
+        Raises:
+            RuntimeWarning: If the program turns warnings into errors.
+        """
         self._own = self._gather("sources")
         _received_states.update({**self._inherited.states, **self._gather("states")})
         _received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
@@ -314,6 +342,7 @@ class SetupApplier:
         self.settle()
 
     def _run(self, step: Step) -> None:
+        """Repeat a call or an import of the script. A failure gives a warning."""
         try:
             if step.data:
                 replay.run(step)
@@ -326,6 +355,7 @@ class SetupApplier:
             warn(subject, f"{type(error).__name__}: {error}", step.line)
 
     def _write_settings(self, early: bool) -> None:
+        """Apply the changed settings that belong before the script's steps (`early`), or after them."""
         for name, data in self._gather("settings").items():
             phases = settings.phases(name)
             if early in phases and self._settings.get(name) != data:
@@ -337,6 +367,7 @@ class SetupApplier:
                     warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
 
     def _imported(self, name: str) -> None:
+        """Apply the program's changes to an own module. The importer calls this after it has run the module."""
         self.states.applied.pop(name, None)
         if name in _received_states:
             self.states.assign_constants(name, _received_states[name])
@@ -352,7 +383,8 @@ class SetupApplier:
             while self._pending:
                 name = next(iter(self._pending))
                 del self._pending[name]
-                state, failures = _received_states[name], []
+                state = _received_states[name]
+                failures = []
                 with suppress(ImportError):  # then a task that uses the module fails with this error
                     failures = self.states.apply(name, state)
                 if failures and state.setup:

@@ -43,7 +43,11 @@ class Step(NamedTuple):
 
 
 def run(step: Step) -> None:
-    """Repeat a call. Raises: its exception, or PermissionError if it tries to act outside the process."""
+    """Repeat a call.
+
+    Raises:
+        Exception: Its exception, or PermissionError if it tries to act outside the process.
+    """
     module, operations = rebuild.load(step.data)
     value = importlib.import_module(module)
     if not _Guard.installed:  # a hook cannot be removed, so only runners with such calls get one

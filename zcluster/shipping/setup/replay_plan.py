@@ -16,7 +16,8 @@ finds has one of five fates:
     reported    none of these: the user gets a warning, and runners get the data that the call is seen to change
 
 A runner gets the library's function and copies of the arguments, never a statement of the script. Close a gap with a
-warning, not with another name in the patterns below.
+warning, not with another name in the patterns below. tests/unit/shipping/test_replay_patterns.py has a table of
+examples for each pattern.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from __future__ import annotations
 import ast
 import builtins
 import contextvars
+import enum
 import functools
 import re
 import sys
@@ -53,6 +55,7 @@ _CONFIGURES: Final = re.compile(
 _CONFIGURES_MODULE: Final = re.compile(r"set(?!p$)\w*|apply|rc|signal|stack_size|pickle")
 """Further such names, which count only for a function of a module."""
 _CHANGES_CONTAINER: Final = frozenset(("update", "append", "insert", "extend", "add", "setdefault", "remove", "set"))
+"""Further such names, which count only for a method of an object that holds settings."""
 _NEVER: Final = re.compile(
     r"(zcluster|logging(?!\.(addLevelName|setLoggerClass))|warnings|atexit|multiprocessing(?!\.reduction)|concurrent|os|posix|gc|random"
     r"|faulthandler|tracemalloc|gevent|eventlet|setuptools|setproctitle|coverage|threadpoolctl|joblib|locale|decimal"
@@ -63,19 +66,37 @@ _NEVER: Final = re.compile(
 _WELL_KNOWN: Final = re.compile(
     r"(numpy|pandas|scipy|sklearn|matplotlib|seaborn|dotenv|rich|tqdm|click|typer|colorama|requests|httpx|loguru)\..*"
 )
+"""Calls that need no warning, because `settings` covers their library."""
 _ACTS: Final = re.compile(
     r".*\.(\w*(save|write|dump|print|show|plot|download|upload|send|log|check|assert)\w*"
     r"|debug|info|warn(ing)?|error|echo|run|main|sleep|close|get|put|post|patch|delete|remove|mkdir|makedirs)"
 )
-"""These two match calls that need no warning, because `settings` covers their library or they act at once."""
+"""Calls that need no warning, because they act at once and leave no set-up behind."""
 _TASK_SIGNALS: Final = re.compile("|".join(TASK_SIGNALS))
+"""Finds the signals whose handlers also apply to tasks, in the source of a call of `signal.signal`."""
 _NOT_COPIED: Final = re.compile(
     r"(zcluster|logging\.root|multiprocessing|concurrent|os\.environ|sys\.(path|argv|modules|std\w+|\w+hook))(\.|$)"
 )
+"""Attributes of modules whose assignments apply only to the program, or that `environment` passes on."""
+_SETTINGS_NAME: Final = re.compile(r"config|option|setting|registry|rcParams", re.IGNORECASE)
+"""Parts of a name that mark an object as a holder of settings."""
+
+
+class Verdict(enum.Enum):
+    """The judgement of a library call by its name."""
+
+    CONFIGURES = enum.auto()  # runners repeat it, if that is possible
+    UNCLEAR = enum.auto()  # it is never repeated, but may be traced or reported
+    IGNORED = enum.auto()  # runners need nothing of it, or get its effect in another way
 
 
 class Call(NamedTuple):
-    """A use of a library. `operations` lead from its module to its effect, and are empty unless it can be repeated."""
+    """A use of a library at the top of the script.
+
+    Attributes:
+        configures: its verdict is CONFIGURES.
+        operations: the functions that lead from its module to its effect. Empty unless the call can be repeated.
+    """
 
     step: Step
     use: Use
@@ -108,7 +129,8 @@ class Plan:
         self.seeds_numpy = False
         self.copied: set[str] = set()
         self.reported: dict[Step, str] = {}
-        self._own, self._script = own, script.current()
+        self._own = own
+        self._script = script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
         self._effects_of = functools.cache(Effects)
         line = self._script.current_line()
@@ -133,106 +155,132 @@ class Plan:
             self._decide(call)
 
     def _add_imports(self, statement: ast.stmt) -> None:
+        """Add a step for each module that a statement imports, and that runners have to import too."""
         for node in script.unguarded([statement]):
             names: list[str] = []
             if isinstance(node, ast.Import):
-                names = [alias.name for alias in node.names]
+                names = [alias.name for alias in node.names if _is_library_or_submodule(alias.name)]
             elif isinstance(node, ast.ImportFrom):
-                package = str(vars(sys.modules["__main__"]).get("__package__")).rsplit(".", max(node.level - 1, 0))[0]
-                module = ".".join(filter(None, [package if node.level else "", node.module]))
-                names = [module, *(f"{module}.{alias.name}" for alias in node.names)]
+                module = _source_module(node)
+                candidates = [module, *(f"{module}.{alias.name}" for alias in node.names)]
+                names = [name for name in candidates if is_library(name)]
             elif isinstance(node, ast.Call):
-                names = self._dynamic_imports(node)
-            wanted = is_library if not isinstance(node, ast.Import) else _is_library_or_submodule
-            self.steps += [Step(statement.lineno, name) for name in names if wanted(name)]
+                names = [name for name in self._dynamic_imports(node) if is_library(name)]
+            self.steps += [Step(statement.lineno, name) for name in names]
 
     def _dynamic_imports(self, call: ast.Call) -> list[str]:
         """Return all own modules if the call imports by a computed name, as a loop over plug-ins does."""
         path = script.path_of(call.func)
-        function = value_at(sys.modules["__main__"], path) if path else None
-        names = set(path[-1:])
+        if not path:
+            return []
+        function = value_at(sys.modules["__main__"], path)
+        names = {path[-1]}
         if type(function) is types.FunctionType and self._top.definition(function) is not None:
             names |= analyze(function.__code__).names
-        return [] if names.isdisjoint(("import_module", "__import__", "exec_module")) else list(self._own)
+        if names.isdisjoint(("import_module", "__import__", "exec_module")):
+            return []
+        return list(self._own)
 
     def _add_use(self, use: Use) -> None:
-        configures = self._configures(use)
+        """Add a call and its step, unless it is to be ignored. `_decide` may remove the step again."""
+        verdict = self._judge(use)
+        if verdict is Verdict.IGNORED:
+            return
         may_add = use.target.path[-1] in _CHANGES_CONTAINER  # as in `number = logger.add(sink)`
-        if configures or (configures is not None and (not use.kept or may_add)):
-            text = ast.unparse(use.links[-1] if isinstance(use.links[-1], ast.Call) else use.statement)
-            # The entries of a registry may arrive first, and then `unregister_dialect` finds nothing to remove.
-            tolerant = use.tolerant or use.target.dotted == "csv.unregister_dialect"
-            step = Step(use.statement.lineno, text, len(self.calls), tolerant=tolerant)
-            operations = _operations(use) if configures and not use.kept else []
-            is_call = isinstance(use.links[0], ast.Call)
-            effects = self._effects_of(use.target, is_call, is_call and len(use.links) > 1)
-            self.calls[step] = Call(step, use, configures, operations, effects)
-            self.steps.append(step)
+        if verdict is Verdict.UNCLEAR and use.kept and not may_add:
+            return  # the script calls it for its result
+        configures = verdict is Verdict.CONFIGURES
+        # The entries of a registry may arrive first, and then `unregister_dialect` finds nothing to remove.
+        tolerant = use.tolerant or use.target.dotted == "csv.unregister_dialect"
+        step = Step(use.statement.lineno, _source_text(use), len(self.calls), tolerant=tolerant)
+        operations = []
+        if configures and not use.kept:
+            operations = _operations(use)
+        is_call = isinstance(use.links[0], ast.Call)
+        effects = self._effects_of(use.target, is_call, is_call and len(use.links) > 1)
+        self.calls[step] = Call(step, use, configures, operations, effects)
+        self.steps.append(step)
 
-    def _configures(self, use: Use) -> bool | None:
-        """Return whether the name of a call says that it configures its library; None if the call is to be ignored."""
-        target, first, last = use.target, use.links[0], use.links[-1]
-        name, owner = str(target.path[-1]), target.owner.value
+    def _judge(self, use: Use) -> Verdict:
+        """Judge a call by its name and form. The first rule that applies decides.
+
+        This also adds to `seeds_numpy` and `setup`.
+        """
+        target = use.target
+        first, last = use.links[0], use.links[-1]
+        name = str(target.path[-1])
+        owner = target.owner.value
+        is_own = target.module in self._own
         if "seed" in name and not use.kept:
             self.seeds_numpy |= self._seeds and target.module.startswith("numpy.random")
-            return (self._seeds and not _NEVER.match(target.dotted) and bool(_CONFIGURES.fullmatch(name))) or None
-        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):  # `environment` sends the others
-            names = [node.id for node in ast.walk(first) if isinstance(node, ast.Name)]
-            return any(is_defined_by_script(use.scope.namespace.get(one)) for one in names) or None
-        if _NEVER.match(target.dotted) or (name == "signal" and not _TASK_SIGNALS.search(ast.unparse(first))):
-            return None
-        if target.module in self._own and not use.kept:
-            self.setup.add(target.module)
-        if isinstance(first, ast.Subscript):
-            is_sent = target.module in self._own and (
-                type(target.value) in CONTAINERS or not isinstance(target.value, dict)
+            return _configures_or_ignored(
+                self._seeds and not _NEVER.match(target.dotted) and _CONFIGURES.fullmatch(name)
             )
-            return (not is_sent and not isinstance(last, ast.Call) and _is_settings(target, target.value)) or None
-        if target.module in self._own and (
-            type(owner) in CONTAINERS or self._top.definition(getattr(target.value, "__func__", 0))
-        ):
-            return None  # `module_state` sends the effect
-        if hasattr(use.statement, "decorator_list") and not hasattr(last, "lineno"):
-            return name.startswith("register")
+        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):
+            # Only a filter for a category of the script is repeated. `environment` sends the others.
+            names = [node.id for node in ast.walk(first) if isinstance(node, ast.Name)]
+            return _configures_or_ignored(any(is_defined_by_script(use.scope.namespace.get(one)) for one in names))
+        if _NEVER.match(target.dotted):
+            return Verdict.IGNORED
+        if name == "signal" and not _TASK_SIGNALS.search(ast.unparse(first)):
+            return Verdict.IGNORED
+        if is_own and not use.kept:
+            self.setup.add(target.module)
+        if isinstance(first, ast.Subscript):  # `matplotlib.rcParams["font.size"] = 9`
+            is_sent = is_own and (type(target.value) in CONTAINERS or not isinstance(target.value, dict))
+            if is_sent or isinstance(last, ast.Call):
+                return Verdict.IGNORED
+            return _configures_or_ignored(_is_settings(target, target.value))
+        if is_own and (type(owner) in CONTAINERS or self._top.definition(getattr(target.value, "__func__", 0))):
+            return Verdict.IGNORED  # `module_state` sends the effect
+        is_bare_decorator = hasattr(use.statement, "decorator_list") and not hasattr(last, "lineno")
+        if is_bare_decorator:
+            return _configures_or_unclear(name.startswith("register"))
         if last is not first:  # `gettext.translation(...).install()`, `mock.patch(...).start()`
             method = getattr(getattr(last, "func", None), "attr", "")
-            return method == "install" or (method == "start" and "patch" in target.path) or None
-        # A method of any other object may be a request to a server, as in `client.set_name(...)`.
-        is_settings = _is_settings(target.owner, owner)
-        is_registry = is_settings or isinstance(owner, types.ModuleType | types.FunctionType | type)
-        return bool(
-            (is_registry and _CONFIGURES.fullmatch(name))
-            or (len(target.path) == 1 and _CONFIGURES_MODULE.fullmatch(name))
-            or (is_settings and name in _CHANGES_CONTAINER)
-        )
+            return _configures_or_ignored(method == "install" or (method == "start" and "patch" in target.path))
+        return _configures_or_unclear(_has_configuring_name(target, owner))
 
     def _decide(self, call: Call) -> None:
         """Keep the step of a call that is to be repeated. Trace, ignore or report any other."""
-        use, effects = call.use, call.effects
+        use = call.use
         is_covered = COVERED.match(use.target.dotted)
-        rival = self._rival_of(call) if call.operations else None
-        if call.operations and rival is None and not is_covered:
-            return
+        rival = None
+        if call.operations:
+            rival = self._rival_of(call)
+            if rival is None and not is_covered:
+                return
         self.steps.remove(call.step)
         if use.target.dotted in CHANGED_BY:
             self.copied.add(CHANGED_BY[use.target.dotted])
             return
         if is_covered or _changes_only_its_argument(call):
             return
-        if not call.configures or use.kept:
-            places = [] if use.kept else effects.plain_places()
+        for place in self._trace_or_report(call, rival):
+            self._note_assignment(place)
+
+    def _trace_or_report(self, call: Call, rival: Call | None) -> list[ModuleAttribute]:
+        """Return the data to send in place of a call that is not repeated. Report the call if that may not suffice."""
+        effects = call.effects
+        if not call.configures or call.use.kept:
+            places = []
+            if not call.use.kept:
+                places = effects.plain_places()
             if not places and self._may_matter(call):
                 self.reported[call.step] = ""
-        elif effects.places and effects.is_visible():
+            return places
+        if effects.places and effects.is_visible():
             places = list(effects.places.values())
             self.setup.update(place.module for place in places)  # so a runner warns of what cannot be pickled
+            return places
+        if rival is not None:
+            self.reported[call.step] = f"`{rival.step.text}` may undo it"
+        elif call.use.certain:
+            self.reported[call.step] = "its arguments are computed or mutable"
         else:
-            functions = [place for place in effects.places.values() if callable(place.value)]
-            places = [*effects.plain_places(), *functions]  # often they are the whole effect, but that is not certain
-            reason = "its arguments are computed or mutable" if use.certain else "it may not have run"
-            self.reported[call.step] = f"`{rival.step.text}` may undo it" if rival else reason
-        for place in places:
-            self._note_assignment(place)
+            self.reported[call.step] = "it may not have run"
+        functions = [place for place in effects.places.values() if callable(place.value)]
+        return [*effects.plain_places(), *functions]  # often they are the whole effect, but that is not certain
 
     def _rival_of(self, call: Call) -> Call | None:
         """Return a call that is not repeated although it may undo this one, or be undone by it."""
@@ -240,7 +288,8 @@ class Plan:
         for other in self._left_out:
             if not other.effects.overlaps(call.effects) or _changes_only_its_argument(other):
                 continue
-            is_later, dotted = other.step.turn > first.step.turn, other.use.target.dotted
+            is_later = other.step.turn > first.step.turn
+            dotted = other.use.target.dotted
             if other.configures and (is_later or not other.use.kept):
                 return other
             is_noticed = is_library(other.use.target.module) and not _ACTS.fullmatch(dotted)
@@ -253,55 +302,122 @@ class Plan:
 
     def _may_matter(self, call: Call) -> bool:
         """Return whether a call may have changed a library that the script's functions or its own modules use."""
-        use, effects, target = call.use, call.effects, call.use.target
+        use = call.use
+        target = use.target
         if target.module in self._own or not is_library(target.module):
             return False
         is_noticed = not (use.kept or _WELL_KNOWN.match(target.dotted) or _ACTS.fullmatch(target.dotted))
         if hasattr(use.statement, "decorator_list"):  # one that leaves its function as it is has only a side effect
             decorated = use.scope.namespace.get(vars(use.statement)["name"])
             is_noticed &= self._top.definition(decorated) is use.statement and not vars(decorated)
-        is_lost = effects.changes_its_object and not effects.plain_places()
+        is_lost = call.effects.changes_its_object and not call.effects.plain_places()
         if not is_lost and not (is_noticed and self._script.guarded):
             return False
         main = vars(sys.modules["__main__"])
         used = [main[name] for name in self._script.names & main.keys()]
-        used += [value for own in self._own.values() for value in vars(own.module).copy().values()]
+        for own in self._own.values():
+            used += vars(own.module).copy().values()
         package = target.module.partition(".")[0]
         return script.path_of(use.links[0].func)[0] in self._script.names or package in map(_package_of, used)
 
     def _note_assignment(self, target: ModuleAttribute | None) -> None:
+        """Add an attribute to `assigned`, unless it concerns only the program."""
         if target is not None and target.path and is_copied(target.dotted):
             self.assigned.setdefault(target.module, set()).add(target.path)
 
 
+def _configures_or_ignored(configures: object) -> Verdict:
+    if configures:
+        return Verdict.CONFIGURES
+    return Verdict.IGNORED
+
+
+def _configures_or_unclear(configures: bool) -> Verdict:
+    if configures:
+        return Verdict.CONFIGURES
+    return Verdict.UNCLEAR
+
+
+def _has_configuring_name(target: ModuleAttribute, owner: Any) -> bool:
+    """Return whether the name of a function or method says that it configures. `owner` has it as an attribute."""
+    name = str(target.path[-1])
+    is_settings = _is_settings(target.owner, owner)
+    # A method of any other object may be a request to a server, as in `client.set_name(...)`.
+    is_registry = is_settings or isinstance(owner, types.ModuleType | types.FunctionType | type)
+    if is_registry and _CONFIGURES.fullmatch(name):
+        return True
+    is_function_of_module = len(target.path) == 1
+    if is_function_of_module and _CONFIGURES_MODULE.fullmatch(name):
+        return True
+    return is_settings and name in _CHANGES_CONTAINER
+
+
+def _source_module(node: ast.ImportFrom) -> str:
+    """Return the absolute name of the module in one of the script's `from MODULE import ...` statements."""
+    package = ""
+    if node.level:
+        script_package = str(vars(sys.modules["__main__"]).get("__package__"))
+        package = script_package.rsplit(".", node.level - 1)[0]
+    return ".".join(filter(None, [package, node.module]))
+
+
+def _source_text(use: Use) -> str:
+    """Return the source that warnings show for a use: the call, or else the whole assignment."""
+    if isinstance(use.links[-1], ast.Call):
+        return ast.unparse(use.links[-1])
+    return ast.unparse(use.statement)
+
+
 def _operations(use: Use) -> list[Callable[[Any], Any]]:
-    """Return what repeats a use exactly, or nothing."""
+    """Return functions that repeat a use exactly. The first takes the module, and each other the previous result.
+
+    The list is empty if a value is not known, or if a call may not have run.
+    """
     operations: list[Callable[[Any], Any]] = [attrgetter(".".join(map(str, use.target.path)))]
     values: list[Any] = []
     try:
         for link in use.links:
             if isinstance(link, ast.Call):
+                if not use.certain:
+                    return []
                 args, kwargs = use.scope.arguments(link)
-                values += [*args, *kwargs.values(), use.certain or ABSENT]
+                values += [*args, *kwargs.values()]
                 operations.append(methodcaller("__call__", *args, **kwargs))
-                continue
-            is_item = isinstance(link, ast.Subscript)
-            values.append(key := use.scope.value(link.slice) if is_item else link.attr)
-            operations.append(itemgetter(key) if is_item else attrgetter(key))
-        if not isinstance(link, ast.Call):
-            operations[-1] = _assignment(use, operations, "item" if is_item else "attr", key)
+            elif isinstance(link, ast.Subscript):
+                key = use.scope.value(link.slice)
+                values.append(key)
+                operations.append(itemgetter(key))
+            else:
+                operations.append(attrgetter(link.attr))
+        last = use.links[-1]
+        if isinstance(last, ast.Subscript):
+            operations[-1] = _assignment(use, operations, "item", key)
+        elif not isinstance(last, ast.Call):
+            operations[-1] = _assignment(use, operations, "attr", last.attr)
     except Exception:
         return []
-    return [] if any(value is ABSENT for value in values) else operations
+    if any(value is ABSENT for value in values):
+        return []
+    return operations
 
 
 def _assignment(use: Use, way: list[Callable[[Any], Any]], kind: str, key: Any) -> Callable[[Any], Any]:
-    """Return what assigns the item at the end of `way`. If its value is not known, it gets the one that it has now."""
+    """Return a function that assigns or deletes the item or attribute at the end of `way`, as the script did.
+
+    If the assigned value is not known, the function assigns the value that the program has there now.
+
+    Args:
+        kind: "item" or "attr".
+    """
     if use.certain and isinstance(use.statement, ast.Delete):
         return methodcaller(f"__del{kind}__", key)
-    value = use.scope.value(use.statement.value) if use.certain and isinstance(use.statement, ast.Assign) else ABSENT
+    value: Any = ABSENT
+    if use.certain and isinstance(use.statement, ast.Assign):
+        value = use.scope.value(use.statement.value)
     if value is ABSENT:
-        value = functools.reduce(lambda owner, step: step(owner), way, sys.modules[use.target.module])
+        value = sys.modules[use.target.module]
+        for operation in way:
+            value = operation(value)
     return methodcaller(f"__set{kind}__", key, value)
 
 
@@ -319,19 +435,24 @@ def is_copied(*path: str) -> bool:
 
 
 def _package_of(value: Any) -> str:
+    """Return the top-level package of a module, a function or a class; for any other value, that of its class."""
     if type(value) is types.ModuleType:
         return value.__name__.partition(".")[0]
-    named = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
-    return str(named.__module__).partition(".")[0]
+    if type(value) is not types.FunctionType and not issubclass(type(value), type):
+        value = type(value)
+    return str(value.__module__).partition(".")[0]
 
 
 def _is_settings(target: ModuleAttribute, owner: Any) -> bool:
     """Return whether an object holds its data in this process, judging by its type or its name."""
-    named = re.search(r"config|option|setting|registry|rcParams", ".".join(map(str, target.path)), re.IGNORECASE)
+    named = _SETTINGS_NAME.search(".".join(map(str, target.path)))
     return isinstance(owner, dict | list | set | contextvars.ContextVar) or named is not None
 
 
 def _is_library_or_submodule(name: str) -> bool:
-    """Also accept `import xml.dom.minidom`: it adds an attribute to its package, which tasks may reach."""
+    """Return whether runners repeat `import NAME`.
+
+    Besides libraries, that covers `import xml.dom.minidom`: it adds an attribute to its package, which tasks may reach.
+    """
     package, dot, _ = name.partition(".")
     return is_library(name) or (bool(dot) and package in sys.stdlib_module_names and name in sys.modules)

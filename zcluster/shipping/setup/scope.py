@@ -67,18 +67,22 @@ class Scope(ast.NodeTransformer):
     """
 
     def __init__(self, namespace: dict[str, Any], imports: list[ast.AST], writes: Writes) -> None:
-        self.namespace, self.writes, self.position = namespace, writes, NEVER
+        self.namespace = namespace
+        self.writes = writes
+        self.position = NEVER
         self._globals: dict[str, Lazy | None] = {}  # what the source has assigned so far, if it tells
         self._locals: dict[str, Lazy | None] = {}
         self._imported: dict[str, ModuleAttribute] = {}
         self._add_imports(imports)
 
     def _add_imports(self, nodes: list[ast.AST]) -> None:
+        """Note the names that the import statements among these nodes bind."""
         for node in nodes:
-            for alias in node.names if isinstance(node, ast.Import) else ():
-                module = alias.name if alias.asname else alias.name.partition(".")[0]
-                self._imported[alias.asname or module] = ModuleAttribute(module, ())
-            if isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            if isinstance(node, ast.Import):
+                for alias in node.names:
+                    module = alias.name if alias.asname else alias.name.partition(".")[0]  # `import a.b` binds `a`
+                    self._imported[alias.asname or module] = ModuleAttribute(module, ())
+            elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 names = {alias.asname or alias.name: alias.name for alias in node.names}
                 if "*" in names:
                     offered = getattr(sys.modules.get(node.module), "__dict__", {}).copy().items()
@@ -89,30 +93,38 @@ class Scope(ast.NodeTransformer):
         """Return what a dotted name refers to, from the last module on its way; None if it starts at no import."""
         if not path or (path[0] in self._locals and path[0] not in self._imported):
             return None
-        target, value = self._imported.get(path[0]), self.namespace.get(path[0], ABSENT)
+        target = self._imported.get(path[0])
+        value = self.namespace.get(path[0], ABSENT)
         if type(value) is types.ModuleType and path[0] not in self._locals:
             target = ModuleAttribute(value.__name__, ())
         elif target is None and value is not ABSENT and (name := original_name(value)) is not None:
             target = ModuleAttribute(name.module, tuple(name.variable.split(".")))
         if target is None or goes_by_value(target.module):
             return None
-        module, steps = target.module, (*target.path, *path[1:])
-        while len(steps) > 1 and isinstance(inner := value_at(sys.modules[module], steps[:1]), types.ModuleType):
-            if sys.modules.get(inner.__name__) is not inner:
+        module = target.module
+        steps = (*target.path, *path[1:])
+        while len(steps) > 1:  # descend into submodules
+            inner = value_at(sys.modules[module], steps[:1])
+            if not isinstance(inner, types.ModuleType) or sys.modules.get(inner.__name__) is not inner:
                 break
-            module, steps = inner.__name__, steps[1:]
+            module = inner.__name__
+            steps = steps[1:]
         return ModuleAttribute(module, steps)
 
     def frozen(self) -> Scope:
         """Return a copy that later assignments do not affect."""
         scope = copy.copy(self)
-        scope._globals, scope._locals = dict(self._globals), dict(self._locals)
+        scope._globals = dict(self._globals)
+        scope._locals = dict(self._locals)
         return scope
 
     def called(self, function: Any, definition: ast.FunctionDef, call: ast.Call, caller: Scope) -> Scope:
         """Return the scope inside a call of one of this module's functions."""
-        scope, code, given = copy.copy(self), function.__code__, caller.frozen()
-        scope.position, scope._imported = caller.position, dict(self._imported)
+        code = function.__code__
+        given = caller.frozen()
+        scope = copy.copy(self)
+        scope.position = caller.position
+        scope._imported = dict(self._imported)
         scope._add_imports(list(ast.walk(definition)))
 
         def argument(name: str) -> Any:
@@ -141,10 +153,15 @@ class Scope(ast.NodeTransformer):
                 self.bind(part, partial(lambda number: list(value())[number], number))
             return
         nodes = list(script.unguarded([target]))
-        imported = [node.asname or node.name for node in nodes if isinstance(node, ast.alias)]
-        for name in [*imported, *(name for node in nodes for name in assigned_by(node))]:
-            is_known = isinstance(target, ast.Name) and name not in self.writes.volatile
-            (self._locals if name in self._locals else self._globals)[name] = value if is_known else None
+        names = [node.asname or node.name for node in nodes if isinstance(node, ast.alias)]
+        for node in nodes:
+            names += assigned_by(node)
+        for name in names:
+            table = self._locals if name in self._locals else self._globals
+            if isinstance(target, ast.Name) and name not in self.writes.volatile:
+                table[name] = value
+            else:
+                table[name] = None
 
     def value(self, node: ast.expr) -> Any:
         """Return the value that an expression had, or ABSENT."""
@@ -156,24 +173,43 @@ class Scope(ast.NodeTransformer):
         """Return the items of an iterable, unless they are too many or not known."""
         with suppress(Exception):
             items = list(itertools.islice(self._evaluate(node), limit + 1))
-            return items if len(items) <= limit else None
+            if len(items) <= limit:
+                return items
         return None
 
     def arguments(self, call: ast.Call) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the arguments of a call, with ABSENT for each that is not known. Raises, for `*unknown`."""
-        args = [self.value(one.value) if isinstance(one, ast.Starred) else [self._argument(one)] for one in call.args]
-        pairs = [{one.arg: self._argument(one.value)} if one.arg else self.value(one.value) for one in call.keywords]
-        return tuple(itertools.chain(*args)), {name: value for pair in pairs for name, value in pair.items()}
+        """Return the positional and keyword arguments of a call, with ABSENT for each that is not known.
+
+        Raises:
+            Exception: The value after a `*` or `**` is not known.
+        """
+        args: list[Any] = []
+        for argument in call.args:
+            if isinstance(argument, ast.Starred):
+                args.extend(self.value(argument.value))
+            else:
+                args.append(self._argument(argument))
+        kwargs: dict[str, Any] = {}
+        for keyword in call.keywords:
+            if keyword.arg:
+                kwargs[keyword.arg] = self._argument(keyword.value)
+            else:
+                kwargs.update(self.value(keyword.value).items())
+        return tuple(args), kwargs
 
     def _argument(self, node: ast.expr) -> Any:
-        """Do `value`, but also accept an object of a library, such as `sys.stdout`. A runner has its own."""
-        value, target = self.value(node), self.resolve(script.path_of(node))
-        is_object = (
-            value is ABSENT and target and _is_installed(target) and type(target.value) not in PLAIN | CONTAINERS
-        )
-        return target.value if target and is_object and str(target.path[-1]) not in self.writes.changed else value
+        """Return what `value` returns, but also accept a library's object such as `sys.stdout`: runners have theirs."""
+        value = self.value(node)
+        target = self.resolve(script.path_of(node))
+        if value is not ABSENT or target is None:
+            return value
+        is_library_object = _is_installed(target) and type(target.value) not in PLAIN | CONTAINERS
+        if is_library_object and str(target.path[-1]) not in self.writes.changed:
+            return target.value
+        return ABSENT
 
     def _evaluate(self, node: ast.expr) -> Any:
+        """Return the value that an expression had. Any exception means that the value is not known."""
         tree = ast.fix_missing_locations(ast.Expression(self.visit(copy.deepcopy(node))))
         own = {"_look_up": self._look_up, "_pure": _pure}
         return eval(compile(tree, script.current().file, "eval", dont_inherit=True), self.namespace, own)
@@ -181,7 +217,8 @@ class Scope(ast.NodeTransformer):
     def _function(self, node: ast.FunctionDef) -> Any:
         """Define a function again, without its decorator."""
         node = copy.deepcopy(node)
-        node.decorator_list, node.returns = [], None
+        node.decorator_list = []
+        node.returns = None
         own = {"_look_up": self._look_up, "_pure": _pure}
         tree = ast.fix_missing_locations(ast.Module([self.visit(node)], []))
         exec(script.compile_quietly(tree, script.current().file), self.namespace, own)
@@ -189,7 +226,8 @@ class Scope(ast.NodeTransformer):
 
     def visit(self, node: ast.AST) -> Any:
         """Rewrite an expression so that `_look_up` finds its dotted names, and it calls only pure functions."""
-        if path := script.path_of(node):
+        path = script.path_of(node)
+        if path:
             return ast.Call(ast.Name("_look_up", ast.Load()), list(map(ast.Constant, path)), [])
         if isinstance(node, ast.Lambda | ast.FunctionDef):
             names = {part.id for part in ast.walk(node) if isinstance(part, ast.Name)}
@@ -203,18 +241,30 @@ class Scope(ast.NodeTransformer):
         return node
 
     def _look_up(self, name: str, *steps: str) -> Any:
-        """Return the value that a dotted name had. Raises: LookupError, among others."""
-        target, since = self.resolve((name, *steps)), self.position
+        """Return the value that a dotted name had.
+
+        Raises:
+            LookupError: The value is not known. Reading an attribute may also raise other errors.
+        """
+        target = self.resolve((name, *steps))
+        since = self.position  # a change at or after this position makes the value unknown
         value: Any
         if target is not None and target.dotted == "os.getenv":
-            value, steps = os, ("environ", "get")
+            value = os
+            steps = ("environ", "get")
         elif target is not None and name in self._locals:  # the function imports it
-            value, steps = sys.modules[target.module], tuple(map(str, target.path))
+            value = sys.modules[target.module]
+            steps = tuple(map(str, target.path))
         elif name in self._locals or self.writes.assigned.get(name, NEVER) >= since:
             lazy = self._locals.get(name, self._globals.get(name))
-            value, since = lazy() if lazy else ABSENT, (1, 0)  # made anew, so even an earlier change is missing
+            if lazy is None:
+                raise LookupError(name)
+            value = lazy()
+            since = (1, 0)  # the value is computed again, so it lacks even an earlier change
+        elif name in self.namespace:
+            value = self.namespace[name]
         else:
-            value = self.namespace[name] if name in self.namespace else vars(builtins)[name]
+            value = vars(builtins)[name]
         if value is ABSENT or (not is_frozen(value) and self.writes.changed.get(name, NEVER) >= since):
             raise LookupError(name)
         for step in steps:
@@ -226,6 +276,11 @@ class Scope(ast.NodeTransformer):
         return _copy(value)
 
     def _attribute(self, owner: Any, name: str) -> Any:
+        """Return the value that an attribute had, without running a property.
+
+        Raises:
+            LookupError: If it is unknown.
+        """
         is_plain = is_frozen(owner) or isinstance(owner, tuple) or type(owner) is dict
         if is_plain:
             value = getattr(owner, name)
@@ -238,18 +293,28 @@ class Scope(ast.NodeTransformer):
         is_variable = isinstance(owner, type | types.ModuleType) and not isinstance(value, types.ModuleType)
         if is_variable and self.writes.changed.get(name, NEVER) >= self.position:
             raise LookupError(name)
-        return dict(value) if value is os.environ else value
+        if value is os.environ:
+            return dict(value)
+        return value
 
 
 def _is_installed(target: ModuleAttribute) -> bool:
+    """Return whether an attribute belongs to an installed or built-in module."""
     return script.is_installed(getattr(sys.modules[target.module], "__file__", None) or os.__file__)
 
 
 def _copy(value: Any) -> Any:
-    """Return a copy of small built-in containers of values that cannot change. Raises: LookupError for other data."""
+    """Return a copy of small built-in containers of values that cannot change.
+
+    Raises:
+        LookupError: Raised for other data.
+    """
     if type(value) in (tuple, list, set, frozenset, dict) and is_light(value):
-        return type(value)(map(_copy, value.items() if type(value) is dict else value))
-    if value is ABSENT or type(value) is property or not is_frozen(tuple(value) if isinstance(value, tuple) else value):
+        if type(value) is dict:
+            return dict(map(_copy, value.items()))
+        return type(value)(map(_copy, value))
+    content = tuple(value) if isinstance(value, tuple) else value  # a named tuple is judged by its items
+    if value is ABSENT or type(value) is property or not is_frozen(content):
         raise LookupError(type(value))
     if type(value) is types.BuiltinMethodType and not is_frozen(value.__self__):
         if value.__name__ in MUTATORS:
@@ -259,8 +324,18 @@ def _copy(value: Any) -> Any:
 
 
 def _pure(function: Any) -> Any:
-    """Return a function that only computes a value from plain data. Raises: LookupError for any other."""
+    """Return a function that only computes a value from plain data.
+
+    Raises:
+        LookupError: Raised for any other.
+    """
     is_method = type(function) is types.BuiltinMethodType and type(function.__self__) in (str, dict)
     if not is_method and not any(function is pure for pure in _PURE):
         raise LookupError(function)
-    return lambda *args, **kwargs: function(*args, **kwargs) if "key" not in kwargs else _pure(None)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if "key" in kwargs:  # as in `sorted`; that function could do anything
+            raise LookupError(function)
+        return function(*args, **kwargs)
+
+    return call

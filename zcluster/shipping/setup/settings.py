@@ -254,7 +254,11 @@ def phases(name: str) -> tuple[bool, ...]:
 
 
 def write(name: str, value: Any) -> None:
-    """Apply a setting. Raises: any error of the library."""
+    """Apply a setting.
+
+    Raises:
+        Exception: Any error of the library.
+    """
     if name in SETTINGS:
         setting = SETTINGS[name]
         setting.write(importlib.import_module(setting.module), value)

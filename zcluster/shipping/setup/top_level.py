@@ -64,19 +64,28 @@ class TopLevel:
         self.uses: list[Use | ast.stmt] = []
         self.assigned: list[ModuleAttribute | None] = []
         self.entered: set[str] = set()
-        self._own, self._script = own, script.current()
+        self._own = own
+        self._script = script.current()
         named = self._script.mentioned | self._script.imported
         writes = Writes(started, [one.tree for name, one in own.items() if started and (one.rebound or name in named)])
         self.scope = Scope(vars(sys.modules["__main__"]), self._script.imports, writes)
         self._modules = {MAIN: self.scope}
         self._depth = self._turns = 0
-        self._certain, self._kept = True, False
+        self._certain = True  # see `Use`; these two describe the code that is being read
+        self._kept = False
         self._jumps: list[ast.stmt] = []  # those that may have been taken
         self._tolerant: set[ast.stmt] = set()
         self._glanced: set[ast.AST] = set()  # functions that were followed for a result
 
     def read(self, statements: list[ast.stmt], scope: Scope, top: bool = False) -> None:
-        """List the uses in a block. `top`: it is outside of loops and functions. Raises: _Jump."""
+        """List the uses in a block.
+
+        Args:
+            top: the block is outside of loops and functions.
+
+        Raises:
+            _Jump: The block certainly ended with a `return`, `break` or `continue`.
+        """
         for statement in statements:
             if top:
                 scope.position = (statement.lineno, statement.col_offset)
@@ -100,21 +109,28 @@ class TopLevel:
 
     def _read_uncertain(self, block: ast.AST, scope: Scope) -> None:
         """Read a block of which any part may have run, any number of times."""
-        certain, self._certain = self._certain, False
+        was_certain = self._certain
+        self._certain = False
         scope.bind(block)
         for node in script.unguarded([block]):
             if isinstance(node, ast.stmt) and not _is_compound(node):
                 self._read_simple(node, scope)
-        self._certain = certain
+        self._certain = was_certain
 
     def _read_loop(self, loop: ast.For, scope: Scope) -> None:
         """Read a loop turn by turn, if a first look shows that it uses a module and its items are known."""
-        listed, jumps, trial = len(self.uses), list(self._jumps), scope.frozen()
+        listed = len(self.uses)
+        jumps = list(self._jumps)
+        before_loop = scope.frozen()
         self._read_uncertain(loop, scope)
         matters = any(isinstance(use, Use) and not use.kept for use in self.uses[listed:])
-        items = trial.items(loop.iter, TURNS_MAX - self._turns) if matters and self._certain else None
-        if items is not None:
-            self.uses[listed:], self._jumps, self._turns = [], list(jumps), self._turns + len(items)
+        items = None
+        if matters and self._certain:
+            items = before_loop.items(loop.iter, TURNS_MAX - self._turns)
+        if items is not None:  # discard the first look
+            del self.uses[listed:]
+            self._jumps = list(jumps)
+            self._turns += len(items)
         for item in items or ():
             scope.bind(loop.target, lambda item=item: item)  # type: ignore[misc]
             try:
@@ -127,16 +143,17 @@ class TopLevel:
         self._jumps = [one for one in self._jumps if one in jumps or isinstance(one, ast.Return)]
 
     def _read_simple(self, statement: Any, scope: Scope) -> None:
-        nodes, decorators = list(script.unguarded([statement])), getattr(statement, "decorator_list", [])
+        """List the calls, assignments to items and decorators of a statement that has no block to run."""
+        nodes = list(script.unguarded([statement]))
+        decorators = getattr(statement, "decorator_list", [])
         if self._depth and scope.namespace is self.scope.namespace and not self._kept:
             self.uses.append(statement)
         if not self._kept:
             self.assigned += map(scope.resolve, script.assigned_paths(nodes))
         for node in reversed(nodes):
             if isinstance(node, ast.Call) and node not in decorators:
-                self._read_use(
-                    node, statement, scope, not isinstance(statement, ast.Expr) or node is not statement.value
-                )
+                is_whole_statement = isinstance(statement, ast.Expr) and node is statement.value
+                self._read_use(node, statement, scope, kept=not is_whole_statement)
         targets = getattr(statement, "targets", [getattr(statement, "target", None)])
         for target in targets:
             if isinstance(target, ast.Subscript | ast.Attribute) and not script.path_of(target):
@@ -151,14 +168,21 @@ class TopLevel:
             self._jumps.append(statement)
 
     def _read_use(self, node: Any, statement: ast.stmt, scope: Scope, kept: bool) -> None:
+        """List an expression as a `Use` if it starts at a module. Follow it if it calls a function of the program."""
         links: list[Any] = []
         while isinstance(node, ast.Call | ast.Attribute | ast.Subscript) and not script.path_of(node):
             links.insert(0, node)
             node = node.func if isinstance(node, ast.Call) else node.value
-        path, kept = script.path_of(node), kept or self._kept
+        path = script.path_of(node)
+        kept = kept or self._kept
         target = scope.resolve(path)
-        function: Any = scope.namespace.get(path[0]) if target is None and len(path) == 1 else target and target.value
-        if (definition := self.definition(function)) is not None:
+        function: Any = None
+        if target is not None:
+            function = target.value
+        elif len(path) == 1:
+            function = scope.namespace.get(path[0])
+        definition = self.definition(function)
+        if definition is not None:
             if not kept:
                 self.entered.add(module_name(function.__globals__))
             if len(links) == 1 and hasattr(links[0], "lineno"):
@@ -166,43 +190,57 @@ class TopLevel:
         elif target is not None and target.path and function is not ABSENT:
             certain = self._certain and not self._jumps
             scope = scope.frozen()
-            is_visible = isinstance(statement, ast.Expr) or callable(
-                scope.namespace.get(vars(statement).get("name", ""))
-            )
+            defined_name = vars(statement).get("name", "")
+            is_visible = isinstance(statement, ast.Expr) or callable(scope.namespace.get(defined_name))
             if is_visible and scope.position == (statement.lineno, statement.col_offset):
-                scope.position = (
-                    statement.end_lineno or 0,
-                    statement.end_col_offset or 0,
-                )  # its own write is no later one
+                # Move past the statement, so that its own write does not count as a later one.
+                scope.position = (statement.end_lineno or 0, statement.end_col_offset or 0)
             self.uses.append(Use(statement, target, links, scope, certain, kept, statement in self._tolerant))
 
     def definition(self, function: Any) -> ast.FunctionDef | None:
         """Return the source of a function of the script or of an own module."""
         if type(function) is not types.FunctionType:
             return None
-        module, code = module_name(function.__globals__), function.__code__
-        body = self._script.body if module == MAIN else self._own[module].tree.body if module in self._own else []
-        for node in (node for one in body if code.co_firstlineno in _span(one) for node in ast.walk(one)):
-            if isinstance(node, ast.FunctionDef) and node.name == code.co_name and code.co_firstlineno in _span(node):
-                return node
+        module = module_name(function.__globals__)
+        if module == MAIN:
+            body = self._script.body
+        elif module in self._own:
+            body = self._own[module].tree.body
+        else:
+            return None
+        name = function.__code__.co_name
+        line = function.__code__.co_firstlineno
+        for statement in body:
+            if line not in _span(statement):
+                continue
+            for node in ast.walk(statement):
+                if isinstance(node, ast.FunctionDef) and node.name == name and line in _span(node):
+                    return node
         return None
 
+    def _scope_of_module(self, module: str, namespace: dict[str, Any], writes: Writes) -> Scope:
+        """Return the scope of an own module, in which the constants that it assigns at its top are known."""
+        scope = Scope(namespace, [], writes)
+        tree = self._own[module].tree
+        stored = {name for name, at in Writes(tree.body, []).changed.items() if at != ANYWHERE}
+        for name, value in self._own[module].initial_values().items():
+            if isinstance(value, ast.Constant) and name not in stored:  # else its import has changed it already
+                scope.assign(ast.Assign([ast.Name(name, ast.Store())], value), True)
+        return scope
+
     def _follow(self, call: ast.Call, function: Any, definition: ast.FunctionDef, caller: Scope, kept: bool) -> None:
+        """Read the body of one of the program's functions, with the arguments of a call."""
         module = module_name(function.__globals__)
         if module not in self._modules:
-            self._modules[module] = Scope(function.__globals__, [], caller.writes)
-            tree = self._own[module].tree
-            stored = {name for name, at in Writes(tree.body, []).changed.items() if at != ANYWHERE}
-            for name, value in self._own[module].initial_values().items():
-                if isinstance(value, ast.Constant) and name not in stored:  # else its import has changed it already
-                    self._modules[module].assign(ast.Assign([ast.Name(name, ast.Store())], value), True)
+            self._modules[module] = self._scope_of_module(module, function.__globals__, caller.writes)
         is_plain = not function.__closure__ and not inspect.isgeneratorfunction(function)
         if self._depth >= DEPTH_MAX or not is_plain or (kept and definition in self._glanced):
             self._modules[module].bind(ast.Module(definition.body, []))
             return
         scope = self._modules[module].called(function, definition, call, caller)
         before = self._depth, self._kept, list(self._jumps)
-        self._depth, self._kept = self._depth + 1, kept
+        self._depth += 1
+        self._kept = kept
         if kept:
             self._glanced.add(definition)
         if kept or not self._certain:
@@ -226,11 +264,14 @@ def _statements_that_ran(block: ast.Try | ast.With, scope: Scope) -> list[ast.st
     heads = [script.path_of(getattr(one.context_expr, "func", one))[-1:] for one in getattr(block, "items", ())]
     if any(head != ("suppress",) for head in heads):
         return None
-    handlers, orelse, last = (getattr(block, name, []) for name in ("handlers", "orelse", "finalbody"))
+    handlers = getattr(block, "handlers", [])
+    orelse = getattr(block, "orelse", [])
+    last = getattr(block, "finalbody", [])
     only_imports = not heads and all(map(_catches_imports, handlers))
     for number, statement in enumerate(block.body):
         if not all(name in sys.modules for name in _modules_of(statement)):
-            return [*block.body[:number], *(handlers[0].body if handlers else ()), *last]
+            handled = handlers[0].body if handlers else []  # this import has failed
+            return [*block.body[:number], *handled, *last]
         calls = [script.path_of(node.func) for node in ast.walk(statement) if isinstance(node, ast.Call)]
         is_set_up = isinstance(statement, ast.Expr) and all(map(scope.resolve, calls))
         is_last = statement is block.body[-1] and not orelse and isinstance(statement, ast.Expr)
@@ -246,9 +287,13 @@ def _modules_of(statement: ast.stmt) -> Iterator[str]:
     elif isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
         module = sys.modules.get(statement.module)
         found = module is not None and all(one.name == "*" or hasattr(module, one.name) for one in statement.names)
-        yield statement.module if found else ""
+        if found:
+            yield statement.module
+        else:
+            yield ""  # the name of no module
 
 
 def _span(statement: Any) -> range:
+    """Return the line numbers of a statement, including those of its decorators."""
     first = min(node.lineno for node in (statement, *getattr(statement, "decorator_list", ())))
     return range(first, statement.end_lineno + 1)

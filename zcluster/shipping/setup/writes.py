@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 import sys
 import types
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final
 
 from zcluster.shipping.script import assignments, path_of
@@ -18,6 +18,9 @@ Position = tuple[int, int]
 NEVER: Final = (0, 0)
 ANYWHERE: Final = (sys.maxsize, 0)
 MUTATORS: Final = {*dir(list), *dir(dict), *dir(set)} - {*dir(tuple), *dir(frozenset), *dir(types.MappingProxyType)}
+"""The names of the methods that change a list, a dict or a set."""
+_ALIAS_ROUNDS: Final = 3
+"""A change is followed through at least this many assignments of the form `alias = original`."""
 
 
 class Writes:
@@ -29,42 +32,77 @@ class Writes:
     """
 
     def __init__(self, body: list[ast.stmt], modules: list[ast.Module]) -> None:
-        nodes = [node for one in (*body, *modules) for node in ast.walk(one)]
+        nodes = _all_nodes([*body, *modules])
         functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-        inside = {node: one.name for one in functions for part in one.body for node in ast.walk(part)}
-        top: list[Any] = [node for one in body for node in ast.walk(one) if hasattr(node, "lineno")]
-        positions = {node: (node.lineno, node.col_offset) for node in top if node not in inside}
-        mentions = {_last_name(node): positions[node] for node in sorted(positions, key=positions.__getitem__)}
-        mentions |= {_last_name(node): ANYWHERE for node in inside}
-        positions |= {node: mentions.get(function, ANYWHERE) for node, function in inside.items()}
-        called = {node.func for node in nodes if isinstance(node, ast.Call)}
-        direct = {node.id for node in called if isinstance(node, ast.Name)}
-        direct |= {getattr(one, "name", "") for module in modules for one in module.body}
-        direct -= {_last_name(node) for node in nodes if node not in called}
+        function_around: dict[ast.AST, str] = {}
+        for function in functions:
+            function_around.update(dict.fromkeys(_all_nodes(function.body), function.name))
+        positions = _last_positions(body, function_around)
+        only_called = _only_called_directly(nodes, modules)
         parameters = {one.name: [arg.arg for arg in one.args.args if arg.arg != "self"] for one in functions}
         self.assigned: dict[str, Position] = {}
         self.changed: dict[str, Position] = {}
         self.volatile: set[str] = set()
         for node in sorted(positions, key=positions.__getitem__):
-            self.changed.update(
-                (name, positions[node]) for one in _changed_by(node, parameters) for name in _names_in(one)
-            )
-            if node not in inside:
-                self.assigned.update(dict.fromkeys(assigned_by(node), positions[node]))
+            position = positions[node]
+            for expression in _changed_by(node, parameters):
+                self.changed.update(dict.fromkeys(_names_in(expression), position))
+            if node not in function_around:
+                self.assigned.update(dict.fromkeys(assigned_by(node), position))
             elif isinstance(node, ast.Global):
-                for table in (self.assigned, self.changed):
-                    table.update(dict.fromkeys(node.names, positions[node]))
-                self.volatile.update(() if inside[node] in direct else node.names)
-        for alias, value in [*assignments(nodes), *_other_aliases(nodes, parameters)] * 3:
-            for name in _names_in(value)[:1] if alias in self.changed else ():
-                self.changed[name] = max(self.changed.get(name, NEVER), self.changed[alias])
+                self.assigned.update(dict.fromkeys(node.names, position))
+                self.changed.update(dict.fromkeys(node.names, position))
+                if function_around[node] not in only_called:
+                    self.volatile.update(node.names)
+        aliases = [*assignments(nodes), *_other_aliases(nodes, parameters)]
+        for _ in range(_ALIAS_ROUNDS):
+            self._follow_aliases(aliases)
+
+    def _follow_aliases(self, aliases: list[tuple[str, ast.expr]]) -> None:
+        """Count a change of `alias` as a change of `original`, if the source has `alias = original.part`."""
+        for alias, value in aliases:
+            if alias not in self.changed:
+                continue
+            for original in _names_in(value)[:1]:
+                self.changed[original] = max(self.changed.get(original, NEVER), self.changed[alias])
+
+
+def _all_nodes(roots: Iterable[ast.AST]) -> list[ast.AST]:
+    nodes: list[ast.AST] = []
+    for root in roots:
+        nodes += ast.walk(root)
+    return nodes
+
+
+def _last_positions(body: list[ast.stmt], function_around: dict[ast.AST, str]) -> dict[ast.AST, Position]:
+    """Return the last position of the script at which each node may run.
+
+    A node inside a function may run where the script last mentions that function. It may run ANYWHERE if a function
+    mentions its function, or if the script never does.
+    """
+    located: list[Any] = [node for node in _all_nodes(body) if hasattr(node, "lineno")]
+    positions = {node: (node.lineno, node.col_offset) for node in located if node not in function_around}
+    last_mention = {_last_name(node): positions[node] for node in sorted(positions, key=positions.__getitem__)}
+    last_mention |= {_last_name(node): ANYWHERE for node in function_around}
+    return positions | {node: last_mention.get(function, ANYWHERE) for node, function in function_around.items()}
+
+
+def _only_called_directly(nodes: list[ast.AST], modules: list[ast.Module]) -> set[str]:
+    """Return the names of the functions that are neither used as methods nor passed on as callbacks."""
+    called = {node.func for node in nodes if isinstance(node, ast.Call)}
+    names = {node.id for node in called if isinstance(node, ast.Name)}
+    for module in modules:
+        names |= {getattr(statement, "name", "") for statement in module.body}
+    return names - {_last_name(node) for node in nodes if node not in called}
 
 
 def assigned_by(node: ast.AST) -> list[str]:
     """Return the name that this node itself binds or deletes, if any."""
     if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
         return [node.id]
-    return [node.name] if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) else []
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        return [node.name]
+    return []
 
 
 def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
@@ -77,25 +115,35 @@ def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
         case ast.Call(ast.Attribute(owner, method)) if method in MUTATORS:
             return [owner]
         case ast.Expr(ast.Call(function, args)) if path_of(function) != ("print",):
-            given = [] if _last_name(function) in own_functions else args[:1]
-            return [getattr(function, "value", node), *(one for one in given if isinstance(one, ast.Name))]
+            changed: list[ast.AST] = [getattr(function, "value", node)]  # the object of a method
+            if _last_name(function) not in own_functions and args and isinstance(args[0], ast.Name):
+                changed.append(args[0])
+            return changed
     return []
 
 
 def _other_aliases(nodes: list[ast.AST], parameters: dict[str, list[str]]) -> Iterator[tuple[str, ast.expr]]:
+    """Yield the names that loops and calls bind, each with the expression that its value comes from."""
     for node in nodes:
         if isinstance(node, ast.For):
             yield _last_name(node.target), node.iter
-        elif isinstance(node, ast.Call) and (names := parameters.get(_last_name(node.func))):
-            yield from zip(names, node.args, strict=False)
-            yield from ((str(one.arg), one.value) for one in node.keywords)
+        elif isinstance(node, ast.Call):
+            names = parameters.get(_last_name(node.func))
+            if names:
+                yield from zip(names, node.args, strict=False)
+                yield from ((str(keyword.arg), keyword.value) for keyword in node.keywords)
 
 
 def _last_name(node: ast.AST) -> str:
+    """Return `b` for `a.b` and for `b`, and an empty text for any other node."""
     return str(getattr(node, "attr", getattr(node, "id", "")))
 
 
 def _names_in(node: ast.AST) -> list[str]:
     """Return `a` and `c` for `a["b"].c`."""
-    owner = _names_in(node.value) if isinstance(node, ast.Attribute | ast.Subscript) else []
-    return [*owner, *filter(None, [_last_name(node)])]
+    names = []
+    if isinstance(node, ast.Attribute | ast.Subscript):
+        names = _names_in(node.value)
+    if _last_name(node):
+        names.append(_last_name(node))
+    return names
