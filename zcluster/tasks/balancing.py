@@ -95,12 +95,15 @@ class Reply(msgspec.Struct, array_like=True):
 
 # -- the parent's side ------------------------------------------------------------------------------------------------
 class PolicyProcess:
-    """A child process that runs a policy. Raises: OSError.
+    """A child process that runs a policy.
 
     Args:
         policy: "module:function".
         paths: the directories in which to look for the module; the first is also the working directory.
         quiet: discard what the module prints. Otherwise it goes to this process's output.
+
+    Raises:
+        OSError: A system call failed.
     """
 
     def __init__(self, policy: str, paths: Sequence[str], *, quiet: bool = False) -> None:
@@ -122,11 +125,20 @@ class PolicyProcess:
             theirs.close()
 
     def ask(self, question: Question) -> None:
-        """Raises: OSError."""
+        """Send a question to the policy's process.
+
+        Raises:
+            OSError: The process has ended, or takes no more questions.
+        """
         self.socket.send(msgspec.msgpack.encode(question))
 
     def receive(self) -> Reply | None:
-        """Return the next reply, or None if the process has ended. Raises: BlockingIOError, TimeoutError."""
+        """Return the next reply, or None if the process has ended.
+
+        Raises:
+            BlockingIOError: No reply is waiting, and the socket does not block.
+            TimeoutError: No reply came within the socket's timeout.
+        """
         try:
             return msgspec.msgpack.decode(self.socket.recv(1 << 16), type=Reply)
         except (ConnectionError, msgspec.DecodeError):
@@ -154,7 +166,11 @@ def search_paths(earlier: Iterable[str] = ()) -> tuple[str, ...]:
 
 
 def check_policy(policy: str, paths: Sequence[str]) -> None:
-    """Import a policy in a process of its own, and check its signature. Raises: InvalidInput."""
+    """Import a policy in a process of its own, and check its signature.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if _is_policy_process:
         raise InvalidInput('the module starts a cluster when it is imported; put that under if __name__ == "__main__"')
     process = PolicyProcess(policy, paths, quiet=True)
@@ -174,7 +190,12 @@ Policy = Callable[[TaskInfo, list[WorkerInfo]], object]
 
 
 def _load(policy: str, paths: Sequence[str]) -> Policy:
-    """Raises: InvalidInput, and whatever the module raises."""
+    """Import the policy that `module:name` names.
+
+    Raises:
+        InvalidInput: There is no such policy.
+        Exception: Importing the module raised this.
+    """
     module_name, _, name = policy.partition(":")
     try:
         module = importlib.import_module(module_name)

@@ -53,10 +53,13 @@ def remove_endpoint(spec: ClusterSpec, client: int) -> None:
 
 
 class Answers:
-    """Sends answers to the clients of one cluster. Raises: OSError (no descriptor).
+    """Sends answers to the clients of one cluster.
 
     Args:
         sockets: the cluster's directory of sockets.
+
+    Raises:
+        OSError: No descriptor.
     """
 
     def __init__(self, sockets: str) -> None:

@@ -61,7 +61,11 @@ class RouterActors(Protocol):
     due: Nanoseconds
 
     def create(self, fields: object) -> str:
-        """Register an actor. Return its id, or that of the actor that has its name. Raises: ValueError."""
+        """Register an actor. Return its id, or that of the actor that has its name.
+
+        Raises:
+            ValueError: The fields describe no valid actor.
+        """
 
     def end(self, actor_id: str, cause: str) -> None:
         """End an actor for good."""

@@ -169,7 +169,10 @@ OPTIONS: Final[dict[str, TaskOption]] = {
 def apply_options(options: "Options", changes: Mapping[str, object], backend: str = CLUSTER) -> "Options":
     """Return `options` with `changes` applied. A value of None changes nothing.
 
-    Raises: WrongType (unknown option), InvalidInput (bad value), NotSupported (the backend lacks the option).
+    Raises:
+        WrongType: Unknown option.
+        InvalidInput: Bad value.
+        NotSupported: The backend lacks the option.
     """
     for name in changes.keys() - OPTIONS.keys():
         raise WrongType(f"there is no task option {name!r}; the options are {', '.join(OPTIONS)}")
@@ -209,7 +212,8 @@ def lists_options(method: F) -> F:
 def declare(keywords: type) -> None:
     """Add the entries `name: Annotated[type, TaskOption(...)]` of a TypedDict to `OPTIONS`. Kept as a released name.
 
-    Raises: InvalidInput, if a name is taken or an entry has another form. No option is added in that case.
+    Raises:
+        InvalidInput: If a name is taken or an entry has another form. No option is added in that case.
     """
     options: dict[str, Any] = {
         name: getattr(entry, "__metadata__", (None,))[0] for name, entry in keywords.__annotations__.items()

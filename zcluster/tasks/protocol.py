@@ -420,7 +420,11 @@ def pack(kind: int, body: object = _EMPTY) -> bytes:
 
 
 def unpack(frame: bytes) -> tuple[int, Any]:
-    """Decode the first frame of a message into (kind, body). Raises: ValueError if it is malformed."""
+    """Decode the first frame of a message into (kind, body).
+
+    Raises:
+        ValueError: If it is malformed.
+    """
     kind = frame[0] if frame else 0
     decoder = DECODERS.get(kind)
     if decoder is None:
@@ -432,7 +436,11 @@ def unpack(frame: bytes) -> tuple[int, Any]:
 
 
 def split_buffers(counts: list[int], frames: list[bytes]) -> list[Buffers]:
-    """Divide the extra frames of a message among its items. Raises: ValueError if `counts` does not match them."""
+    """Divide the extra frames of a message among its items.
+
+    Raises:
+        ValueError: If `counts` does not match them.
+    """
     buffers: list[Buffers] = []
     offset = 0
     for count in counts:

@@ -101,7 +101,11 @@ def _request(send: Send, kind: int, body: bytes) -> dict[str, Any] | None:
 
 
 def decode(kind: int, body: bytes) -> list[Query]:
-    """Return the queries of a STATUS or QUERY request. Raises: ValueError if it is malformed."""
+    """Return the queries of a STATUS or QUERY request.
+
+    Raises:
+        ValueError: If it is malformed.
+    """
     if kind != QUERY:
         return _decode_protocol_4(body)
     try:

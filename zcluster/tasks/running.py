@@ -74,7 +74,11 @@ def worker_of(descriptor: int) -> str:
 
 
 class RunningTask:
-    """The writing side, for a worker and for its runners, which get the descriptor `fd`. Raises: OSError."""
+    """The writing side, for a worker and for its runners, which get the descriptor `fd`.
+
+    Raises:
+        OSError: A system call failed.
+    """
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -83,7 +87,11 @@ class RunningTask:
 
     @classmethod
     def create(cls, run_directory: Path, worker: str) -> RunningTask:
-        """Create the record of this process, replacing its predecessor's. Raises: OSError."""
+        """Create the record of this process, replacing its predecessor's.
+
+        Raises:
+            OSError: A system call failed.
+        """
         path = record_path(run_directory, worker)
         temporary = path.with_name(f".{path.name}.{os.getpid()}")
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -101,7 +109,11 @@ class RunningTask:
 
     @classmethod
     def in_memory(cls, worker: str) -> RunningTask:
-        """Create a record that no router reads, under a worker's name. The caller closes it. Raises: OSError."""
+        """Create a record that no router reads, under a worker's name. The caller closes it.
+
+        Raises:
+            OSError: A system call failed.
+        """
         fd = platform.memory_file(f"/{worker}{SUFFIX}")
         try:
             os.write(fd, bytes(SIZE_BYTES) + worker.encode())
@@ -145,7 +157,8 @@ class RunningTask:
     def uncount_loaned(self, result: RunResult) -> RunResult:
         """Take a loaned task out of the totals because its client has registered it, so that the router counts it.
 
-        Returns: the result without the ANSWERED bit.
+        Returns:
+            The result without the ANSWERED bit.
         """
         if not result.status & ANSWERED:
             return result
@@ -155,7 +168,12 @@ class RunningTask:
 
 
 class RunningTaskReader:
-    """The reading side: the record of one worker process. Raises: OSError; ValueError if the file is no record."""
+    """The reading side: the record of one worker process.
+
+    Raises:
+        OSError: A system call failed.
+        ValueError: If the file is no record.
+    """
 
     def __init__(self, path: Path) -> None:
         with open(path, "rb") as file:
@@ -231,7 +249,10 @@ def signal_runner(run_directory: Path, worker: str, pid: int, number: int) -> No
 def mark_killed_on_purpose(run_directory: Path, worker: str, pid: int) -> bool:
     """Record that worker process `pid` is killed on purpose, so that its task is not blamed for the death.
 
-    Call this before the signal, or at most 20 ms after it. Returns: False if the process has no record.
+    Call this before the signal, or at most 20 ms after it.
+
+    Returns:
+        False if the process has no record.
     """
     try:
         descriptor = os.open(record_path(run_directory, worker), os.O_RDWR)

@@ -87,7 +87,11 @@ def places(sizes: Sequence[int]) -> list[int]:
 
 
 def write_parts(file: int, parts: Sequence[Part]) -> list[int]:
-    """Write the parts at their offsets, and return their sizes. Raises: OSError."""
+    """Write the parts at their offsets, and return their sizes.
+
+    Raises:
+        OSError: A system call failed.
+    """
     sizes = [len(part) for part in parts]
     for part, at in zip(parts, places(sizes), strict=False):
         view = memoryview(part)
@@ -98,7 +102,11 @@ def write_parts(file: int, parts: Sequence[Part]) -> list[int]:
 
 
 def _reserve(file: int, size: int) -> None:
-    """Allocate the file's memory. Raises: OSError, if too little would be left."""
+    """Allocate the file's memory.
+
+    Raises:
+        OSError: If too little would be left.
+    """
     status = os.fstatvfs(file)
     if status.f_bavail * status.f_frsize - size < status.f_blocks * status.f_frsize // SPARED:
         raise OSError("there is no room")
@@ -106,7 +114,11 @@ def _reserve(file: int, size: int) -> None:
 
 
 def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
-    """Create a file, and return the reference that names it to other processes. Raises: OSError."""
+    """Create a file, and return the reference that names it to other processes.
+
+    Raises:
+        OSError: A system call failed.
+    """
     path = f"{directory}/{name}"
     size = places([len(part) for part in parts])[-1]
     file = _reuse_spare(directory, path, size) if size >= SPARE_BYTES_MIN else -1
@@ -131,7 +143,11 @@ def _locate(directory: str, reference: bytes) -> tuple[str, list[int]]:
 
 
 def map_path(path: str, sizes: Sequence[int], on_unmap: Callable[[], object] | None = None) -> list[memoryview]:
-    """Return private, writable views of the parts of a file. See `private_copy`. Raises: OSError."""
+    """Return private, writable views of the parts of a file. See `private_copy`.
+
+    Raises:
+        OSError: A system call failed.
+    """
     offsets = places(sizes)
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -148,7 +164,11 @@ def map_path(path: str, sizes: Sequence[int], on_unmap: Callable[[], object] | N
 # The kernel grants a write lease only if no other process has the file open or mapped. A spare is renamed before that
 # check, so a process that opens it by its old name at the same moment checks afterwards that the name still exists.
 def _spares(directory: str) -> list[tuple[int, str]] | None:
-    """Return (size, name) for each spare file; None if the directory is crowded. Raises: OSError."""
+    """Return (size, name) for each spare file; None if the directory is crowded.
+
+    Raises:
+        OSError: A system call failed.
+    """
     with os.scandir(directory) as entries:
         names = [entry.name for entry in itertools.islice(entries, CROWDED_FILES)]
     if len(names) == CROWDED_FILES:
@@ -172,7 +192,11 @@ def _release(path: str, may_keep: bool) -> None:
 
 
 def _reuse_spare(directory: str, path: str, size: int) -> int:
-    """Rename a spare of about this size to `path`. Return its descriptor, or -1. Raises: OSError."""
+    """Rename a spare of about this size to `path`. Return its descriptor, or -1.
+
+    Raises:
+        OSError: A system call failed.
+    """
     for spare, name in _spares(directory) or ():
         if size <= spare <= 2 * size:
             file = -1
@@ -202,10 +226,13 @@ def _libc() -> Any:
 
 
 def private_copy(file: int, size: int, on_unmap: Callable[[], object] | None = None) -> memoryview:
-    """Return a private, writable view of a file: mapped if possible, else read. Raises: OSError.
+    """Return a private, writable view of a file: mapped if possible, else read.
 
     Args:
         on_unmap: called when the view is dropped, if the file was mapped.
+
+    Raises:
+        OSError: A system call failed.
     """
     if len(_mappings) < MAPPINGS_MAX and _has_free_mappings(next(_files_viewed) // COUNT_MAPPINGS_EVERY):
         with suppress(OSError):
@@ -224,7 +251,11 @@ def _has_free_mappings(period: int) -> bool:
 
 
 def _map_privately(file: int, size: int, on_unmap: Callable[[], object] | None) -> memoryview:
-    """Map a file without `mmap.mmap`, which would hold a descriptor as long as the data lives. Raises: OSError."""
+    """Map a file without `mmap.mmap`, which would hold a descriptor as long as the data lives.
+
+    Raises:
+        OSError: A system call failed.
+    """
     import ctypes
 
     library = _libc()
@@ -368,7 +399,11 @@ class Lent(InFile):
         weakref.finalize(self, files.lent.pop, self._key, None).atexit = False
 
     def write(self, directory: str, parts: Sequence[Part]) -> bytes:
-        """Write the parts to a file, and return the call's payload. Raises: OSError."""
+        """Write the parts to a file, and return the call's payload.
+
+        Raises:
+            OSError: A system call failed.
+        """
         name = f"a{self._key}"
         payload = _write(directory, name, parts)
         path, self.sizes = _locate(directory, payload)
@@ -436,7 +471,11 @@ class ClientFiles:
         return calls >= LENT_PER_WORKER * workers and sum(self.lent.values()) >= LENT_BYTES_MAX
 
     def take(self, reference: bytes) -> list[Any]:
-        """Return the parts of a result: a `SharedResult`, or bytes if the file cannot be mapped. Raises: OSError."""
+        """Return the parts of a result: a `SharedResult`, or bytes if the file cannot be mapped.
+
+        Raises:
+            OSError: A system call failed.
+        """
         self._sweep_follows = True
         return self._hold(*_locate(self._directory, reference))
 
@@ -495,7 +534,11 @@ class RunnerFiles:
         return self
 
     def _find(self) -> str:
-        """Return the client's directory. Raises: OSError."""
+        """Return the client's directory.
+
+        Raises:
+            OSError: A system call failed.
+        """
         if self._directory is None:
             directory = find_directory(*self._where) or ""
             start = f"{self._client:x}."
@@ -506,7 +549,11 @@ class RunnerFiles:
         return self._directory
 
     def take(self, reference: bytes) -> list[Any]:
-        """Return the parts of the arguments. Raises: OSError, if the client is gone."""
+        """Return the parts of the arguments.
+
+        Raises:
+            OSError: If the client is gone.
+        """
         return map_path(*_locate(self._find(), reference))
 
     def keep(self, parts: Sequence[Part], urgent: bool = False) -> bytes | None:

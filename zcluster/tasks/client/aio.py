@@ -80,7 +80,11 @@ async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
 async def as_completed(
     awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None
 ) -> AsyncGenerator[asyncio.Future[T], None]:
-    """Yield each future as soon as it is done. Raises: TimeoutError."""
+    """Yield each future as soon as it is done.
+
+    Raises:
+        TimeoutError: The time limit has passed.
+    """
     deadline = None if timeout is None else time.monotonic() + timeout
     pending = {_as_future(awaitable) for awaitable in awaitables}
     while pending:

@@ -44,7 +44,12 @@ class MapRequest(NamedTuple):
 def check_map_arguments(
     iterables: tuple[Iterable[Any], ...], chunksize: int | None, buffersize: int | None = None
 ) -> None:
-    """Check the arguments that all forms of `map` share. Raises: InvalidInput, WrongType."""
+    """Check the arguments that all forms of `map` share.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        WrongType: A value has the wrong type.
+    """
     for name, value in (("chunksize", chunksize), ("buffersize", buffersize)):
         if value is not None and not isinstance(value, int):
             raise WrongType(f"{name} must be a whole number or None, not {value!r}")
@@ -72,7 +77,11 @@ class TaskBackend(Protocol):
 
     @property
     def address(self) -> str:
-        """The argument of `connect` that reaches the same workers from another process. Raises: NotSupported."""
+        """The argument of `connect` that reaches the same workers from another process.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
 
     def count_workers(self) -> int:
         """Return how many tasks can run at the same time."""
@@ -82,7 +91,9 @@ class TaskBackend(Protocol):
 
         Args:
             program: sets up the processes that run its tasks. None means this process's own program.
-        Raises: NotSupported, if the backend cannot set up its processes.
+
+        Raises:
+            NotSupported: If the backend cannot set up its processes.
         """
 
     def warm_up(self) -> None:
@@ -91,7 +102,13 @@ class TaskBackend(Protocol):
     def submit(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
     ) -> TaskFuture[T]:
-        """Submit one call. `flags` are the task flags of `protocol`. Raises: Unpicklable, Closed, NotSupported."""
+        """Submit one call. `flags` are the task flags of `protocol`.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+            Closed: The object, or its client, has been closed.
+            NotSupported: The request is not supported here.
+        """
 
     def failed_future(self, error: Exception) -> TaskFuture[Any]:
         """Return a future that has already failed with `error`."""
@@ -103,7 +120,11 @@ class TaskBackend(Protocol):
         """Send a value to the workers once, and return a handle that arrives in a task as the value."""
 
     def cancel(self, running: bool) -> None:
-        """Cancel all tasks that have not started, or with `running` all tasks. Raises: NotSupported."""
+        """Cancel all tasks that have not started, or with `running` all tasks.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
 
     def finish(self) -> None:
         """Wait until all submitted tasks have ended."""

@@ -36,6 +36,7 @@ class ClusterTaskBackend:
     Args:
         program: the program that the tasks belong to. The default is this process.
         on_output: receives the output of tasks as (worker, stream, whole lines).
+
     Attributes:
         link: the connection, once it has been opened.
     """
@@ -73,7 +74,11 @@ class ClusterTaskBackend:
 
     @shielded
     def open(self) -> Link:
-        """Return this process's connection, and open it if necessary. Raises: Closed."""
+        """Return this process's connection, and open it if necessary.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         if self._closed:
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
         link = self.link

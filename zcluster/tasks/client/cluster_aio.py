@@ -135,7 +135,11 @@ class ChunkSignal:
         self._event.set()
 
     async def wait(self, running: Map, chunk: Chunk) -> None:
-        """Wait until `chunk` is done, and keep submitting later chunks meanwhile. Raises: TimeoutError."""
+        """Wait until `chunk` is done, and keep submitting later chunks meanwhile.
+
+        Raises:
+            TimeoutError: The time limit has passed.
+        """
         await asyncio.sleep(0)  # let other coroutines run even if results are always ready
         while not chunk.done():
             self._event.clear()

@@ -89,7 +89,11 @@ class _Waiter:
 
 
 def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple[set[F], set[F]]:
-    """Return the futures that are done and the others. Raises: InvalidInput."""
+    """Return the futures that are done and the others.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     if return_when not in (ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION):
         raise InvalidInput(f"return_when must be ALL_COMPLETED, FIRST_COMPLETED or FIRST_EXCEPTION: {return_when!r}")
     waiter = _Waiter(futures, timeout)
@@ -109,7 +113,11 @@ def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple
 
 
 def as_completed(futures: Iterable[F], timeout: float | None) -> Iterator[F]:
-    """Yield each future once, when it is done, and keep no reference to it afterwards. Raises: TimeoutError."""
+    """Yield each future once, when it is done, and keep no reference to it afterwards.
+
+    Raises:
+        TimeoutError: The time limit has passed.
+    """
     waiter = _Waiter(futures, timeout)
     total = len(waiter.futures)
     try:

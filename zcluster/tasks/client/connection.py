@@ -136,7 +136,12 @@ class Link:
                 raise
 
     def wait_for_room(self) -> None:
-        """Block while the router's queue is full. Raises: Closed; Timeout, if there is no router."""
+        """Block while the router's queue is full.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            Timeout: If there is no router.
+        """
         self.session.wait_to_submit(lambda: self.sender.room > 0 or self.session.refused is not None)
 
     def is_loaded(self) -> bool:

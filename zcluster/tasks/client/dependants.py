@@ -36,7 +36,9 @@ UNBOUNDED: Final = (
 def put_dependant(link: Link, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
     """Like `Link.put`, for a call with inputs. With `gather`, the call is never settled before this returns.
 
-    Raises: Closed; Unpicklable, for an input that can never be done.
+    Raises:
+        Closed: The object, or its client, has been closed.
+        Unpicklable: Raised for an input that can never be done.
     """
     own, others = [], []
     for future in futures:

@@ -188,7 +188,11 @@ RECLAIM_INTERVAL_S: Final = 0.5
 
 @shielded
 def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
-    """Block until the call is done or `timeout_s` has passed, and return whether it is done. Raises: Closed."""
+    """Block until the call is done or `timeout_s` has passed, and return whether it is done.
+
+    Raises:
+        Closed: The object, or its client, has been closed.
+    """
     if link.forks != liveness.forks:
         raise Closed("this future belongs to the parent process; wait for it there")
     if link.channel.is_entered():
@@ -271,7 +275,12 @@ def _may_block_workers(link: Link) -> bool:
 
 @shielded
 def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
-    """Block while unfinished calls hold too much data. Raises: Closed; Timeout, if there is no router."""
+    """Block while unfinished calls hold too much data.
+
+    Raises:
+        Closed: The object, or its client, has been closed.
+        Timeout: If there is no router.
+    """
     while is_loaded():
         if runner.inside:
             with link.channel.lock:

@@ -37,6 +37,7 @@ class Inputs:
     Args:
         on_ready: called at most once, with `failure`, by the thread that reports the deciding input.
         read: returns how a finished input has ended. The default leaves a result in its future.
+
     Attributes:
         unfinished: the inputs that have not been read, each with its position.
         results: what `read` has returned for the inputs with a result, by position.
@@ -64,7 +65,9 @@ class Inputs:
 
         Args:
             call_soon: runs a function with its argument on another thread, so that a long chain cannot recurse.
-        Raises: Unpicklable, for an input that can never be done.
+
+        Raises:
+            Unpicklable: Raised for an input that can never be done.
         """
         on_done = self.on_done if call_soon is None else partial(call_soon, self.on_done)
         for future in futures:

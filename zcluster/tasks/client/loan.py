@@ -61,10 +61,13 @@ def is_loanable(call: Call) -> bool:
 
 
 class Loan:
-    """The connection to one lent runner. Raises: OSError if the loan has already ended.
+    """The connection to one lent runner.
 
     Attributes:
         call: the call in flight, if any; it was sent at `sent_at`.
+
+    Raises:
+        OSError: If the loan has already ended.
     """
 
     __slots__ = ("_socket", "call", "context", "function", "sent_at", "worker")

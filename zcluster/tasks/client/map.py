@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import nullcontext
 from itertools import chain, repeat
@@ -98,10 +98,13 @@ class Chunk:
     def done(self) -> bool:
         return self._state is not None
 
-    # -- completion, with the channel's lock held---------------------------------------------------------------------
+    # -- completion, with the channel's lock held --------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
+        """Take the task's result. If the task was lost or ran out of memory, submit each of its calls alone."""
         if status in (LOST, OVER_MEMORY) and self.count > 1:
-            self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
+            self.prepared = NOT_PREPARED
+            self.payload = b""
+            self.buffers = None
             self.parts = [Chunk(self.owner, [item], self) for item in self.items]
             self._parts_open = len(self.parts)
             self.owner.put_parts(self.parts)
@@ -118,10 +121,15 @@ class Chunk:
         pass
 
     def _end(self, state: tuple[int, bytes, Buffers] | BaseException) -> None:
+        """Store the outcome, free the arguments, and tell the map or the chunk that this one is a part of."""
         if self._state is not None:
             return
         self._state = state
-        self.prepared, self.items, self.payload, self.buffers, self.inputs = NOT_PREPARED, [], b"", None, None
+        self.prepared = NOT_PREPARED
+        self.items = []
+        self.payload = b""
+        self.buffers = None
+        self.inputs = None
         whole = self._whole
         if whole is None:
             self.owner.chunk_done(self)
@@ -132,6 +140,7 @@ class Chunk:
 
     # -- decoding -----------------------------------------------------------------------------------------------------
     def decode(self) -> Results:
+        """Return the results of a chunk that is done. They are unpickled once."""
         if self._decoded is None:
             self._decoded = self._decode()
         return self._decoded
@@ -161,6 +170,7 @@ class Map:
 
     Args:
         on_chunk_done: for a coroutine. Called on any thread, with the channel's lock held.
+
     Attributes:
         batched: a task makes several calls. False with a timeout or retries, which apply to each call.
         single: an item is the only argument, rather than a tuple of arguments.
@@ -172,23 +182,28 @@ class Map:
     def __init__(
         self, link: Link, program: Program, request: MapRequest, on_chunk_done: Callable[[], None] | None = None
     ) -> None:
-        iterables, options, buffersize = request.iterables, request.options, request.buffersize
+        iterables = request.iterables
+        options = request.options
+        buffersize = request.buffersize
         self.program = program
         self.prepared = program.prepare(request.function, options)
         self.batched = not (options.timeout_ns or options.retries)
         self.single = self.batched and len(iterables) == 1
         self._on_chunk_done = on_chunk_done
-        self._link, self.files = link, link.files
+        self._link = link
+        self.files = link.files
         self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
         self._buffersize = buffersize
         self._only_ranges = all(type(iterable) is range for iterable in iterables)
         if request.every and buffersize is None and not self._only_ranges:
             iterables = (list(iterables[0] if self.single else zip(*iterables, strict=False)),)
             items: Iterator[Any] = iter(iterables[0])
+        elif self.single:
+            items = iter(iterables[0])
         else:
-            items = iter(iterables[0]) if self.single else zip(*iterables, strict=False)
+            items = zip(*iterables, strict=False)
         plain = all(type(iterable) in _PLAIN for iterable in iterables)
-        self._eager = plain and on_chunk_done is None and buffersize is None
+        self._eager = plain and on_chunk_done is None and buffersize is None  # it submits in the background
         length = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self.chunker = Chunker(items, request.chunksize if self.batched else 1, length)
         self._exhausted = False
@@ -205,14 +220,23 @@ class Map:
         if not self.batched:
             return cast(tuple[Any, ...], items[0])
         if len(items) == 1:
-            return [payload.set_apart((items[0],) if self.single else items[0])], payload.ALONE
-        calls: Any = payload.Singles(items) if self.single else items
-        values = items if self.single else chain.from_iterable(items)
-        if not self._only_ranges and not payload.ATOMS.issuperset(map(type, values)):
+            arguments = (items[0],) if self.single else items[0]
+            return [payload.set_apart(arguments)], payload.ALONE
+        calls: Any = items
+        values: Iterable[Any] = items
+        if self.single:
+            calls = payload.Singles(items)
+        else:
+            values = chain.from_iterable(items)
+        if not self._only_ranges and not payload.ATOMS.issuperset(map(type, values)):  # a call could change them
             bytes_max = CHUNK_BYTES if self.chunker.fixed is None else FIXED_CHUNK_BYTES
-            calls = payload.Separate(list(zip(items)) if self.single else items, bytes_max)
+            if self.single:
+                items = list(zip(items))
+            calls = payload.Separate(items, bytes_max)
+        if self.chunker.fixed is None:
+            return (calls,)
         # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.
-        return (calls,) if self.chunker.fixed is None else (calls, payload.ONE_CALLABLE)
+        return calls, payload.ONE_CALLABLE
 
     def _in_flight_target(self) -> int:
         """Return how many chunks should be in flight."""
@@ -260,9 +284,11 @@ class Map:
                 if not self._exhausted:  # not cancelled meanwhile
                     self._put(chunks)
         except Exception as error:  # a closed pool
-            self._exhausted, self._failure = True, error
+            self._failure = error
+            self._exhausted = True
 
     def _put(self, chunks: list[Chunk]) -> None:
+        """Queue chunks for the consumer, and submit those that could be pickled."""
         for chunk in chunks:
             if not chunk.done():
                 if chunk.inputs:
@@ -290,6 +316,7 @@ class Map:
         self._link.flush()
 
     def chunk_done(self, chunk: Chunk) -> None:
+        """Count a finished chunk, and submit more if the map works in the background. The chunk calls this."""
         self._in_flight -= 1
         self.items_done += chunk.count
         if self._eager and not self._exhausted:
@@ -301,6 +328,7 @@ class Map:
 
     # -- results ------------------------------------------------------------------------------------------------------
     def results(self) -> Iterator[Any]:
+        """Yield the results in order, up to the first failure. Ctrl-C also stops the calls that are running."""
         running = False
         try:
             while (chunk := self.next_chunk()) is not None:
@@ -340,15 +368,21 @@ class Map:
             return results, None
         first = min(failures)
         failure = failures[first]
-        return results[:first], payload.load_exception(failure) if isinstance(failure, bytes) else failure
+        if isinstance(failure, bytes):
+            failure = payload.load_exception(failure)
+        return results[:first], failure
 
     def left_s(self) -> float | None:
-        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        """Return the seconds until the map's timeout, or None if it has none."""
+        if self._deadline is None:
+            return None
+        return max(0.0, self._deadline - time.monotonic())
 
     def cancel(self) -> None:
         """Cancel the items that have not been read yet. Requires the channel's lock."""
         if not self._exhausted:
-            self._exhausted, self._failure = True, CancelledError()
+            self._failure = CancelledError()
+            self._exhausted = True
 
     @shielded
     def end(self, running: bool = False) -> None:
@@ -357,7 +391,9 @@ class Map:
         if self._chunks and self._link.channel.postpones(self.end, running):  # the collector closes a dropped map
             return
         if running and self._chunks and not self._link.closed:
-            calls = [part for chunk in self._chunks for part in chunk.parts or (chunk,)]
+            calls: list[Chunk] = []
+            for chunk in self._chunks:
+                calls += chunk.parts or [chunk]
             self._chunks.clear()
             cancel_calls(self._link, calls, running=True)
         if self._chunks and not self._link.closed:

@@ -40,7 +40,10 @@ class TaskFacade(Generic[B]):
     def options(self, **options: Unpack[TaskOptions]) -> Self:
         """Return a view with other task options. The view shares this object's backend and ends with it.
 
-        Raises: InvalidInput, WrongType, NotSupported.
+        Raises:
+            InvalidInput: The input is invalid.
+            WrongType: A value has the wrong type.
+            NotSupported: The request is not supported here.
         """
         view = copy(self)
         view.task_options = apply_options(self.task_options, options, self.backend.name)
@@ -84,7 +87,11 @@ class TaskPool(TaskFacade[TaskBackend]):
         super().__init__(ClusterTaskBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
 
     def sibling(self, program: Program | None) -> TaskPool:
-        """Return a pool with the same workers and options that is shut down separately. Raises: NotSupported."""
+        """Return a pool with the same workers and options that is shut down separately.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
         pool = TaskPool(self.backend.sibling(program))
         pool.task_options = self.task_options
         return pool
@@ -97,7 +104,10 @@ class TaskPool(TaskFacade[TaskBackend]):
         The keyword `rerun=False` is not passed to the function. With it, a task whose worker dies fails with WorkerDied
         instead of running again.
 
-        Raises: Unpicklable, Closed; Conflict, if the cluster runs another version of Python.
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+            Closed: The object, or its client, has been closed.
+            Conflict: If the cluster runs another version of Python.
         """
         return self.submit_call(function, args, kwargs, pop_flags(kwargs) if kwargs else 0)
 

@@ -63,7 +63,9 @@ class Sender:
         self.loans = Loans(client, channel, table.unfinished, self._submit_loaned)
         self._channel = channel
         self._files = files
-        self._table, self._calls, self._outbox = table, table.unfinished, table.outbox
+        self._table = table
+        self._calls = table.unfinished
+        self._outbox = table.outbox
         self._granted = self._submitted = 0  # the credit of this router, and how much of it is used
         self._flush_count = GATHER  # this many gathered tasks are sent without waiting for `flush_at`
         self._burst_until: Nanoseconds = 0
@@ -105,23 +107,29 @@ class Sender:
 
         While a loop builds a graph, the workers keep up with it, so `put` alone would send each task singly.
         """
-        before, self._released_at = self._released_at, time.monotonic_ns()
+        before = self._released_at
+        self._released_at = time.monotonic_ns()
         if self._calls and self.flush_at == NEVER and self._released_at < before + GATHER_NS:
-            self.flush_at, self._flush_count = self._released_at + BURST_NS, TASKS_PER_FRAME
+            self.flush_at = self._released_at + BURST_NS
+            self._flush_count = TASKS_PER_FRAME
             self._channel.kick()
 
     def _gather_or_flush(self) -> None:
+        """Send the outbox now, or set `flush_at` if a burst goes on or the workers have plenty."""
         now = time.monotonic_ns()
         if now < self._burst_until:
-            self.flush_at, self._flush_count = now + BURST_NS, TASKS_PER_FRAME
+            self.flush_at = now + BURST_NS
+            self._flush_count = TASKS_PER_FRAME
         elif len(self._calls) - len(self._outbox) >= PLENTY_PER_WORKER * self.workers:
-            self.flush_at, self._flush_count = now + GATHER_NS, GATHER
+            self.flush_at = now + GATHER_NS
+            self._flush_count = GATHER
         else:
             self.flush()
             return
         self._channel.kick()
 
     def flush_gathered(self) -> None:
+        """Send the gathered calls. If they are many, a burst begins or goes on."""
         is_burst = len(self._outbox) >= BURST
         self.flush()
         self._burst_until = time.monotonic_ns() + BURST_NS if is_burst else 0
@@ -142,6 +150,7 @@ class Sender:
 
     # -- credit -------------------------------------------------------------------------------------------------------
     def take_credit(self, update: p.Update) -> None:
+        """Note how many tasks the router allows in total, and how many workers it has."""
         self._granted = max(self._granted, update.granted)
         self.workers = max(1, update.workers)
 
@@ -168,11 +177,14 @@ class Sender:
         contexts: list[p.Context] = []
         tasks = []
         buffers: list[bytes] = []
-        prepared, function, context, added_flags = None, b"", b"", 0
+        prepared = None  # of the previous call; the next three are derived from it
+        function = context = b""
+        added_flags = 0
         for call in batch:
             if call.prepared is not prepared:
                 prepared = call.prepared
-                function, context = prepared.function.key, prepared.context.wire.key
+                function = prepared.function.key
+                context = prepared.context.wire.key
                 self.definitions.use(prepared, definitions, contexts)
                 # No direct answer for a task with retries: only the router knows whether a failure is final.
                 added_flags = flag & ~p.DIRECT if prepared.context.wire.options.retries else flag
@@ -186,7 +198,9 @@ class Sender:
                     )
                 )
                 buffers += call_buffers
-        forgotten = self.definitions.forget(self._calls.values()) if self.definitions.is_over_limit() else []
+        forgotten = []
+        if self.definitions.is_over_limit():
+            forgotten = self.definitions.forget(self._calls.values())
         submit = p.Submit(definitions, contexts, forgotten, tasks, lender)
         if not self._channel.send(ROUTER, [p.pack(p.SUBMIT, submit), *buffers]):
             self.disconnect()
@@ -198,6 +212,7 @@ class Sender:
         return True
 
     def _submit_loaned(self, call: Call, worker: str) -> None:
+        """Tell the router of a call that went straight to a lent runner."""
         if self.disconnected_at is None:  # otherwise `resend` sends it
             self._send_calls([call], p.RESUBMITTED | p.LOANED, worker)
 
@@ -227,7 +242,8 @@ class Sender:
 
     def resend(self) -> bool:
         """Send the program again, and all calls that were sent and have no result. Return False if that fails."""
-        previous, self.definitions = self.definitions, SentDefinitions()
+        previous = self.definitions
+        self.definitions = SentDefinitions()
         if previous.program is not None:  # keep its runners alive, even if no task is in flight
             self.announce(previous.program)
         for call in self._calls.values():

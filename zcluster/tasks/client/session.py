@@ -60,6 +60,7 @@ class Session:
 
     Args:
         is_forked: see `Hello`.
+
     Attributes:
         refused: if set, new calls fail with this error.
         was_accepted: some router has sent an update.
@@ -200,7 +201,11 @@ class Session:
         self._channel.connect(ROUTER, self.spec.endpoint("router", CLIENT))
 
     def wait(self, done: Callable[[], bool]) -> bool:
-        """Block, without the lock, until `done()`. Return False after ROUTER_S without a router. Raises: Closed."""
+        """Block, without the lock, until `done()`. Return False after ROUTER_S without a router.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         while not self._channel.wait(done, ROUTER_S):
             with self._channel.lock:
                 if self._is_router_lost():

@@ -151,13 +151,16 @@ class Dispatcher:
         """Return the responsive workers that may have a runner of a program; none while another client uses it."""
         if any(program in client.known for client in self.clients.values() if client.id != client_id):
             return []
-        return [w for w in self.workers.values() if not w.silent and (program in w.known or program in w.inherited)]
+        responsive = [worker for worker in self.workers.values() if not worker.silent]
+        return [worker for worker in responsive if program in worker.known or program in worker.inherited]
 
     def _clean(self) -> None:
         """Discard the definitions and output from before the restart that no client has come back for."""
         self._clean_at = NEVER
         self.recovery.forget_output()
-        inherited = {key for worker in self.workers.values() for key in worker.inherited}
+        inherited: set[bytes] = set()
+        for worker in self.workers.values():
+            inherited.update(worker.inherited)
         self._evict([key for key in inherited if not self.cache.has(key)])
         for worker in self.workers.values():
             worker.known |= worker.inherited
@@ -184,18 +187,23 @@ class Dispatcher:
     ) -> None:
         """Accept a client's tasks. A task that refers to an unknown key fails as LOST."""
         client = self.clients[client_id]
-        tasks, queue = client.tasks, self.queue
-        definitions, contexts = self.cache.definitions, self.cache.contexts
+        tasks = client.tasks
+        queue = self.queue
+        definitions = self.cache.definitions
+        contexts = self.cache.contexts
         new = 0
         arrivals: list[Task] = []
         for submission, own_buffers in zip(submissions, buffers, strict=False):
-            number, function, flags = submission.number, submission.function, submission.flags
+            number = submission.number
+            function = submission.function
+            flags = submission.flags
             if not flags & RESUBMITTED:
                 new += 1
             if number in tasks:
                 continue
             context = contexts.get(submission.context)
-            task_id, own_flags = TaskId(client_id, number), flags & _KEPT_FLAGS
+            task_id = TaskId(client_id, number)
+            own_flags = flags & _KEPT_FLAGS
             task = tasks[number] = Task(
                 task_id, client, function, context, submission.arguments, own_flags, own_buffers
             )
@@ -233,11 +241,15 @@ class Dispatcher:
 
     def _place_unreported(self, task: Task) -> None:
         """Decide on a resubmitted or loaned task that no worker has reported."""
-        lender, task.lender = self.loans.lender(task), ""
-        dead = self.loans.pop_death(task.id)
+        lender = self.loans.lender(task)
+        task.lender = ""
+        dead = self.loans.pop_death(task.id)  # the name of the lent worker, if it has died under this task
+        reason = None
+        if dead is not None:
+            reason = judge_process_death(task, self._attempts_max, dead, "it was killed")
         if lender is not None and dead is None:
             self.loans.register(task, lender)
-        elif dead is not None and (reason := judge_process_death(task, self._attempts_max, dead, "it was killed")):
+        elif reason:
             self._out.finish(task, LOST, reason.encode())
         elif task.flags & NO_RERUN:
             self._out.finish(task, LOST, LOST_IN_RESTART)
@@ -275,6 +287,7 @@ class Dispatcher:
             self._complete_cancel(task)
 
     def _forward_cancel(self, task: Task, worker: Worker) -> None:
+        """Ask a worker to hand a cancelled task back, or to end it even if it runs."""
         if task.cancel is Cancel.IF_NOT_STARTED:
             self._out.recall(worker, [task.id])
         else:
@@ -313,23 +326,28 @@ class Dispatcher:
         if worker is None:
             worker = self.workers[key] = Worker(key, name, now)
         worker.heard = now
-        worker.silent, worker.recalling = worker.leaving, False
+        worker.silent = worker.leaving
+        worker.recalling = False
         self.placement.remove_runners(worker, worker.known)
         worker.known.clear()
         worker.inherited = set(known)
         if worker.inherited:
             self._clean_at = min(self._clean_at, now + self.CLEAN_NS)
         worker.out = ToWorker(key)
-        before, worker.assigned, worker.work_ns = worker.assigned, {}, 0
+        unlisted = worker.assigned  # the loop moves each task that the report lists out of here
+        worker.assigned = {}
+        worker.work_ns = 0
         for task_id in dict.fromkeys(held):  # it may have finished a task and hold it again
-            task = before.pop(task_id) if task_id in before else self._adopt(worker, task_id, is_new)
+            task = unlisted.pop(task_id, None)
+            if task is None:
+                task = self._adopt(worker, task_id, is_new)
             worker.assigned[task_id] = task
             worker.work_ns += task.expected_ns
             if task.cancel and task.state is ASSIGNED:  # the request may have been lost with the connection
                 self._forward_cancel(task, worker)
-        for task_id in before:
+        for task_id in unlisted:
             self.recovery.reported.pop(task_id, None)
-        self._take_back(list(before.values()), now)
+        self._take_back(list(unlisted.values()), now)
         self.placement.update(worker)
         self.stop_expecting(name)
 
@@ -347,8 +365,11 @@ class Dispatcher:
         return placeholder
 
     def _find(self, task_id: TaskId) -> Task | None:
+        """Return the unfinished task with this id, if a client waits for it."""
         client = self.clients.get(task_id.client)
-        return client.tasks.get(task_id.number) if client is not None else None
+        if client is None:
+            return None
+        return client.tasks.get(task_id.number)
 
     # -- results ------------------------------------------------------------------------------------------------------
     def done(self, key: int, done: p.Done, buffers: Iterable[Buffers], now: Nanoseconds) -> None:
@@ -371,10 +392,11 @@ class Dispatcher:
     def _take_results(
         self, worker: Worker, results: list[p.RunResult], buffers: Iterable[Buffers], now: Nanoseconds
     ) -> None:
+        """Finish or retry the task of each result, and measure how long each function takes."""
         runs: defaultdict[tuple[bytes, int], list[Nanoseconds]] = defaultdict(list)  # by function and CHUNK flag
         for result, own_buffers in zip(results, buffers, strict=False):
             status = result.status
-            answered = status & ANSWERED != 0
+            answered = status & ANSWERED != 0  # the runner has sent the result straight to the client
             if answered:
                 status -= ANSWERED
             task = worker.assigned.pop(result.id, None)
@@ -420,6 +442,7 @@ class Dispatcher:
             self._out.finish(task, result.status, result.payload, result.buffers)
 
     def _recalled(self, worker: Worker, reply: p.RecallReply, now: Nanoseconds) -> None:
+        """Apply a worker's reply to a recall: it has handed the task back, or has started it already."""
         worker.recalling = False
         task = worker.assigned.get(reply.id)
         if task is None:
@@ -472,8 +495,11 @@ class Dispatcher:
         worker.silent = True
         self.placement.remove(key)
         self.placement.remove_runners(worker, worker.known)
-        held, worker.assigned, worker.out = worker.assigned, {}, ToWorker(key)
-        self.loans.worker_lost(worker, running if charged and running not in held else None)
+        held = worker.assigned
+        worker.assigned = {}
+        worker.out = ToWorker(key)
+        died_under_loan = charged and running not in held  # a loaned task may run before the router hears of it
+        self.loans.worker_lost(worker, running if died_under_loan else None)
         for task_id in held:
             self.recovery.reported.pop(task_id, None)
         verdicts = judge_worker_death(
@@ -529,6 +555,7 @@ class Dispatcher:
         return self._out.take(self.workers, self.clients, now)
 
     def _backlog(self) -> int:
+        """Return the number of tasks that wait for a worker or for their next attempt."""
         return self.queue.queued + self.queue.in_backoff
 
     def deadline(self, now: Nanoseconds) -> None:
@@ -546,7 +573,9 @@ class Dispatcher:
         due = min(self.recovery.deadline, self._out.deferred_until, self._clean_at)
         if self.queue.in_backoff:
             due = min(due, self.queue.next_due())
-        return due if self.queue.queued else min(due, self.placement.next_stuck())
+        if not self.queue.queued:
+            due = min(due, self.placement.next_stuck())
+        return due
 
     # -- which tasks have started -------------------------------------------------------------------------------------
     def next_poll(self) -> Nanoseconds:
@@ -580,9 +609,14 @@ class Dispatcher:
 
     def labelled(self, label: int) -> Task | None:
         """Return the unfinished task with this label, if there is one."""
-        held = (task for worker in self.workers.values() for task in worker.assigned.values())
-        others = (task for client in self.clients.values() for task in client.tasks.values())
-        return next((task for task in chain(held, others) if task.label == label), None) if label else None
+        if not label:
+            return None
+        assigned = [worker.assigned.values() for worker in self.workers.values()]
+        submitted = [client.tasks.values() for client in self.clients.values()]
+        for task in chain(*assigned, *submitted):
+            if task.label == label:
+                return task
+        return None
 
     def describe(self) -> dict[str, int]:
         """Return the counts for the status."""

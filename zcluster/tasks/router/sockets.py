@@ -75,7 +75,11 @@ class PeerSocket(ABC):
 
     @abstractmethod
     def handle(self, identity: bytes, message: Message) -> None:
-        """Handle one message. Raises: ValueError, TypeError, KeyError, OverflowError or OSError if it is malformed."""
+        """Handle one message.
+
+        Raises:
+            ValueError: The message is malformed. It may also raise TypeError, KeyError, OverflowError or OSError.
+        """
 
     def receive(self) -> None:
         """Handle the waiting messages, at most MESSAGES_PER_TURN."""

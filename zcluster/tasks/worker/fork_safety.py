@@ -83,7 +83,11 @@ def _python_threads(earlier: Collection[int]) -> list[str]:
 
 
 def _native_threads(earlier: Collection[int]) -> list[platform.Thread]:
-    """Return the threads that are neither known to `threading` nor fork-aware. Raises: OSError."""
+    """Return the threads that are neither known to `threading` nor fork-aware.
+
+    Raises:
+        OSError: A system call failed.
+    """
     listed = platform.list_threads()
     known = {threading.get_native_id(), *earlier, *(thread.native_id for thread in threading.enumerate())}
     return [thread for thread in listed if thread.id not in known and not thread.name.startswith(FORK_AWARE_THREADS)]
@@ -100,7 +104,11 @@ def _settled_native_threads(earlier: Collection[int]) -> list[platform.Thread]:
 
 
 def _run_fork_handlers() -> None:
-    """Fork a child that does nothing. Raises: OSError."""
+    """Fork a child that does nothing.
+
+    Raises:
+        OSError: A system call failed.
+    """
     pid = platform.fork()
     if not pid:
         os._exit(0)

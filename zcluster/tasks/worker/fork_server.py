@@ -48,7 +48,8 @@ class ForkServer:
     Args:
         inherits: the runners need the program's memory. Otherwise they are new interpreters in portable mode.
 
-    Raises: LimitReached, if the system refuses the fork.
+    Raises:
+        LimitReached: If the system refuses the fork.
     """
 
     def __init__(self, program: Program, *, inherits: bool = True) -> None:

@@ -24,7 +24,11 @@ MEMORY_POLL_NS: Final = 100 * MS
 
 
 class Limits:
-    """Watches the current runner. `memory_bytes_max`: 0 means no limit."""
+    """Watches the worker's current runner, and ends a run that passes a limit or is cancelled.
+
+    Args:
+        memory_bytes_max: 0 means no limit.
+    """
 
     def __init__(
         self, memory_bytes_max: int, record: RunningTask, inbox: Inbox, outbox: Outbox, runners: Runners
@@ -71,24 +75,30 @@ class Limits:
     def _start_and_timeout(self, runner: RunnerProcess) -> tuple[Nanoseconds, Nanoseconds]:
         """Return when the running task began, and its timeout or 0."""
         running, began = self._record.running_since()
-        task = None if running is None else runner.held.get(running)
-        return began, 0 if task is None else self._inbox.timeout_ns(task)
+        if running is None or running not in runner.held:
+            return began, 0
+        return began, self._inbox.timeout_ns(runner.held[running])
 
     def _timeout_at(self, runner: RunnerProcess, now: Nanoseconds) -> Nanoseconds:
         """Return when the running task times out, or when to check again."""
         began, timeout_ns = self._start_and_timeout(runner)
+        if not timeout_ns:
+            return now + START_POLL_NS
         # While the runner prepares the task, `began` lies in the future and may move closer.
-        return min(began, now) + timeout_ns if timeout_ns else now + START_POLL_NS
+        return min(began, now) + timeout_ns
 
     def _exceeded_timeout(self, runner: RunnerProcess, now: Nanoseconds) -> Nanoseconds:
         """Return the timeout of the running task if the task has exceeded it, or else 0."""
         began, timeout_ns = self._start_and_timeout(runner)
-        return timeout_ns if now >= began + timeout_ns else 0
+        if now < began + timeout_ns:
+            return 0
+        return timeout_ns
 
     def _check_timeout(self, runner: RunnerProcess, now: Nanoseconds) -> None:
         if self._exceeded_timeout(runner, now):
             self._runners.take_back()  # so that the signal cannot hit the next task
-        if timeout_ns := self._exceeded_timeout(runner, now):
+        timeout_ns = self._exceeded_timeout(runner, now)  # asked again, because the task may have ended meanwhile
+        if timeout_ns:
             runner.interrupt(timed_out(timeout_ns))
 
     # -- cancellation -------------------------------------------------------------------------------------------------
@@ -98,6 +108,7 @@ class Limits:
         self._end_cancelled()
 
     def _end_cancelled(self) -> None:
+        """Hand back the cancelled tasks that wait, and interrupt one that runs. Check again later for any other."""
         self._cancel_at = NEVER
         self._runners.take_back()
         for task_id in self._cancelled:
@@ -113,7 +124,8 @@ class Limits:
 
     # -- memory -------------------------------------------------------------------------------------------------------
     def _check_memory(self) -> None:
-        limit, runner = self._memory_bytes_max, self._runners.current
+        limit = self._memory_bytes_max
+        runner = self._runners.current
         if runner is None or not runner.held or runner.ending is not None:
             return
         used = runner.memory_bytes()

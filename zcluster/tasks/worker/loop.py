@@ -114,7 +114,11 @@ class Worker:
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> int:
-        """Run until the worker is asked to stop and its runners have finished. Returns: the exit code."""
+        """Run until the worker is asked to stop and its runners have finished.
+
+        Returns:
+            The exit code.
+        """
         while self._exit_code is None or any(runner.held or runner.loan.borrower for runner in self._runners.all()):
             self._turn(self._next_deadline())
         self._shut_down()
@@ -423,7 +427,11 @@ class Worker:
 
 
 def main(arguments: list[str], make_actors: MakeActors) -> int:
-    """Run a worker. `arguments`: the cluster's directory and the worker's name. Returns: the exit code."""
+    """Run a worker. `arguments`: the cluster's directory and the worker's name.
+
+    Returns:
+        The exit code.
+    """
     spec, name = load_spec(arguments[0]), arguments[1]
     zygote_connection = None
     if spec.ephemeral and name == "n1.w1" and len(spec.nodes) == 1:  # an executor's cluster: a task will come soon

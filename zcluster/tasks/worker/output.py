@@ -49,7 +49,11 @@ class OutputPipes:
         self._poll = select.poll()
 
     def open(self, stream: int) -> int:
-        """Create the pipe for a stream and return its writing end, which the caller closes. Raises: OSError."""
+        """Create the pipe for a stream and return its writing end, which the caller closes.
+
+        Raises:
+            OSError: A system call failed.
+        """
         reading, writing = os.pipe()
         os.set_blocking(reading, False)
         self.streams[reading] = stream

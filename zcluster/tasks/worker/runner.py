@@ -154,7 +154,8 @@ class Runner:
     def run(self, keep: bool = False) -> bool:
         """Run tasks until the worker sends LEAVE or is gone, or the program needs a new runner.
 
-        Returns: whether the process must wait for the threads and processes that tasks have started.
+        Returns:
+            Whether the process must wait for the threads and processes that tasks have started.
         """
         self._connection.send(rp.NOTICE + encode(rp.Started(os.getpid(), os.getppid(), keep)))
         join_threads = True
@@ -307,7 +308,11 @@ _replaced_streams: Final[list[object]] = []
 
 
 def _after_task() -> None:
-    """Flush a task's output and log records. Raises: Interrupted if the task was interrupted; it then has no result."""
+    """Flush a task's output and log records.
+
+    Raises:
+        Interrupted: The task was interrupted, so it has no result.
+    """
     if interrupt.requested:
         raise interrupt.Interrupted
     liveness.pool_task = None

@@ -76,7 +76,11 @@ class RunnerLoan:
         self._socket: socket.socket | None = None
 
     def open(self, batch: rp.Batch, path: str, connection: socket.socket) -> bool:
-        """Send the runner a socket that is bound to `path`. Return False if its connection is full. Raises: OSError."""
+        """Send the runner a socket that is bound to `path`. Return False if its connection is full.
+
+        Raises:
+            OSError: A system call failed.
+        """
         with suppress(FileNotFoundError):
             os.unlink(path)
         with ExitStack() as opened:
@@ -110,7 +114,7 @@ class RunnerLoan:
 
 
 class RunnerProcess:
-    """The worker's handle of a runner. Raises: OSError if the system is out of descriptors or memory.
+    """The worker's handle of a runner.
 
     Attributes:
         held: tasks that the runner was given and that have no result yet, in order.
@@ -125,6 +129,9 @@ class RunnerProcess:
     `receive` appends to two lists, which the caller empties:
         dropped: tasks that the runner has read but will not run.
         failed: runs that failed, each with its task if that is known.
+
+    Raises:
+        OSError: If the system is out of descriptors or memory.
     """
 
     def __init__(self, program: p.Definition, record: RunningTask) -> None:
@@ -158,7 +165,11 @@ class RunnerProcess:
         self.output = OutputPipes(self._progress)
 
     def start(self, zygote_connection: socket.socket, environment: dict[str, str], socket_directory: str) -> None:
-        """Ask the zygote to fork the runner; see `zygote.Request`. Raises: OSError."""
+        """Ask the zygote to fork the runner; see `zygote.Request`.
+
+        Raises:
+            OSError: A system call failed.
+        """
         with ExitStack() as opened:
             program_file = _memory_file("zcluster-program", opened)
             rp.write_all(program_file, self.program.blob, 0)
@@ -194,7 +205,11 @@ class RunnerProcess:
     ) -> bool:
         """Send one task, or several without buffers, to be run in this order.
 
-        Returns: False if the connection has no room. Raises: OSError if the runner has ended.
+        Returns:
+            False if the connection has no room.
+
+        Raises:
+            OSError: If the runner has ended.
         """
         cache = self._cache
         assignments = [task.assignment for task in tasks]
@@ -222,8 +237,11 @@ class RunnerProcess:
     def lend(self, loan: p.Loan, path: str) -> bool:
         """Give the runner a socket, bound to `path`, on which it accepts the borrower's tasks.
 
-        Returns: False if the runner is already lent, lacks the function or context, or has no room for the message.
-        Raises: OSError if the runner has ended or the socket cannot be bound.
+        Returns:
+            False if the runner is already lent, lacks the function or context, or has no room for the message.
+
+        Raises:
+            OSError: If the runner has ended or the socket cannot be bound.
         """
         cache = self._cache
         if self.loan.borrower or not {loan.function, loan.context} <= cache.known:

@@ -110,7 +110,12 @@ def _array_header(count: int) -> bytes:
 
 
 def send(connection: socket.socket, body: bytes, buffers: Sequence[bytes | memoryview] | None) -> None:
-    """Send a Batch or BatchResults. Raises: BlockingIOError if there is no room; OSError if the peer is gone."""
+    """Send a Batch or BatchResults.
+
+    Raises:
+        BlockingIOError: If there is no room.
+        OSError: If the peer is gone.
+    """
     if buffers is None and len(body) <= INLINE_MAX:
         connection.send(PLAIN + body)
         return
@@ -130,7 +135,11 @@ def send_with_descriptors(connection: socket.socket, message: bytes, descriptors
 def receive(connection: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryview, Buffers]:
     """Return (kind, body, buffers). IN_FILE arrives as PLAIN; the one buffer of a LOAN is the socket's descriptor.
 
-    The kind is empty if the peer is gone. Raises: BlockingIOError, OSError.
+    The kind is empty if the peer is gone.
+
+    Raises:
+        BlockingIOError: No message is waiting, and the call must not block.
+        OSError: The socket has failed.
     """
     message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _RECEIVE_FLAGS)
     kind = message[:1]

@@ -161,7 +161,11 @@ class Runners:
             self._reactor.watch(descriptor, lambda: self._on_event(runner))
 
     def launch(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
-        """Ask the zygote or a fork server for a runner, which the caller must watch and close. Raises: OSError."""
+        """Ask the zygote or a fork server for a runner, which the caller must watch and close.
+
+        Raises:
+            OSError: A system call failed.
+        """
         if (fork_server := zygote.connect_fork_server(program)) is not None:
             with fork_server:
                 return self._request(fork_server, program, record)

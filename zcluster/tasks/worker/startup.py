@@ -46,7 +46,11 @@ def _number_of(worker: str) -> int:
 
 
 def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: str, cluster: str) -> int:
-    """Call `loop` as the body of a child process of `multiprocessing`. Returns: the exit code."""
+    """Call `loop` as the body of a child process of `multiprocessing`.
+
+    Returns:
+        The exit code.
+    """
     from multiprocessing.process import BaseProcess
 
     global set_up_by_executor, worker_name, directory, _worker_number

@@ -90,12 +90,20 @@ _decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 
 
 def request_runner(connection: socket.socket, request: Request, descriptors: Descriptors) -> None:
-    """Send a request to a zygote, a template or a fork server. Raises: OSError if that process is gone."""
+    """Send a request to a zygote, a template or a fork server.
+
+    Raises:
+        OSError: If that process is gone.
+    """
     rp.send_with_descriptors(connection, rp.encode(request), list(descriptors))
 
 
 def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | None:
-    """Return the next request, or None if the peer has closed the connection. Raises: OSError."""
+    """Return the next request, or None if the peer has closed the connection.
+
+    Raises:
+        OSError: A system call failed.
+    """
     message, ancillary, _, _ = connection.recvmsg(REQUEST_MAX, _FD_BYTES, platform.RECEIVE_FLAGS)
     if not message:
         return None
@@ -107,7 +115,11 @@ def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] |
 
 # -- forking -----------------------------------------------------------------------------------------------------------
 def fork_child(run: Callable[[], None]) -> tuple[int, int]:
-    """Call `run` in a child that exits afterwards, or when this process dies. Returns: (pid, a pidfd)."""
+    """Call `run` in a child that exits afterwards, or when this process dies.
+
+    Returns:
+        (pid, a pidfd).
+    """
     parent = os.getpid()
     pid = platform.fork()
     if pid:
@@ -280,7 +292,11 @@ class Forker(ABC):
         """Close the parent's descriptors, in a new runner."""
 
     def _fork_runner(self, requests: socket.socket) -> bool:
-        """Serve one request. Returns: False if the connection has ended."""
+        """Serve one request.
+
+        Returns:
+            False if the connection has ended.
+        """
         try:
             received = _receive_request(requests)
         except ConnectionError:
@@ -492,7 +508,8 @@ def socket_path(spec: ClusterSpec, worker: str) -> str:
 def connect(path: str) -> socket.socket:
     """Connect to the zygote that listens at `path`, and start one if there is none.
 
-    Raises: OSError.
+    Raises:
+        OSError: A system call failed.
     """
     connection = _try_connect(path)
     if connection is not None:
@@ -513,13 +530,21 @@ def connect(path: str) -> socket.socket:
 
 
 def connect_fork_server(program: Definition) -> socket.socket | None:
-    """Connect to the fork server that a program's definition names, if it names one. Raises: OSError."""
+    """Connect to the fork server that a program's definition names, if it names one.
+
+    Raises:
+        OSError: A system call failed.
+    """
     return peers.connect("\0" + program.name.removeprefix(FORKED)) if program.name.startswith(FORKED) else None
 
 
 @contextmanager
 def own(spec: ClusterSpec) -> Iterator[socket.socket]:
-    """Start a zygote that serves only the caller, and end it with its runners afterwards. Raises: OSError."""
+    """Start a zygote that serves only the caller, and end it with its runners afterwards.
+
+    Raises:
+        OSError: A system call failed.
+    """
     path = socket_path(spec, os.urandom(4).hex())
     pid = _start(path)
     try:
@@ -577,7 +602,10 @@ def _listen(path: str) -> socket.socket:
 def fork_early(path: str) -> socket.socket:
     """Fork the zygote from this worker, which saves starting Python, and return a connection to it.
 
-    The worker must not have opened anything or started a thread yet. Raises: OSError.
+    The worker must not have opened anything or started a thread yet.
+
+    Raises:
+        OSError: A system call failed.
     """
     listener = _listen(path)
     if os.fork():
