@@ -62,7 +62,11 @@ def is_address(name: object) -> bool:
 
 
 def adapter_for(address: str) -> Adapter:
-    """Return the adapter for the scheme of an address. Raises: InvalidInput."""
+    """Return the adapter for the scheme of an address.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
         examples = ", ".join(each.example for each in ADAPTERS.values() if each.part != "streams")
@@ -71,7 +75,11 @@ def adapter_for(address: str) -> Adapter:
 
 
 def check_stream_address(address: object) -> None:
-    """Check the argument `streams` of `connect`. Raises: InvalidInput."""
+    """Check the argument `streams` of `connect`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     adapter = ADAPTERS.get(str(address).partition("://")[0]) if is_address(address) else None
     if adapter is None or adapter.part != "streams":
         raise InvalidInput(f"streams= takes the address of NATS, such as {ADAPTERS['nats'].example}")
@@ -79,7 +87,11 @@ def check_stream_address(address: object) -> None:
 
 @contextmanager
 def needs(adapter: Adapter) -> Iterator[None]:
-    """Wrap the imports of an adapter's packages. Raises: NotSupported, which says what to install."""
+    """Wrap the imports of an adapter's packages.
+
+    Raises:
+        NotSupported: The request is not supported here. The message says what to install.
+    """
     try:
         yield
     except ImportError as error:

@@ -90,7 +90,11 @@ def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
 
 
 def dump_value(value: Any) -> bytes:
-    """Pickle a value for `scatter`. Raises: Unpicklable."""
+    """Pickle a value for `scatter`.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
     try:
         return _by_value(value, None, False)
     except Exception as error:
@@ -129,7 +133,11 @@ def _load_function(data: bytes) -> Any:
 def pack(
     system: str, function: Any, arguments: Any, keywords: dict[str, Any] | None, keep_large: bool = False
 ) -> Packed:
-    """Pickle a call. If `keywords` is None, `arguments` is a list of argument tuples. Raises: Unpicklable."""
+    """Pickle a call. If `keywords` is None, `arguments` is a list of argument tuples.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
     references: list[Any] = []
     _thread_state.references = references
     pickled_function = None
@@ -169,13 +177,23 @@ def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:
 
 
 def load_call(call: bytes, values: Sequence[Any]) -> Callable[[], Any]:
-    """Unpickle a joined call without running it. Raises: Unpicklable, NotSupported; the exception of an input."""
+    """Unpickle a joined call without running it.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+        NotSupported: The request is not supported here.
+        Exception: The exception of an input.
+    """
     fields, outcomes = pickle.loads(call)
     return _load(Pickled(*fields), outcomes, values)
 
 
 def dump_result(value: Any) -> bytes:
-    """Return the outcome of a call that has returned `value`. Raises: Unpicklable."""
+    """Return the outcome of a call that has returned `value`.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+    """
     try:
         return pickle.dumps((RETURNED, *payload.dump(value, _by_value)), 5)
     except Exception as error:

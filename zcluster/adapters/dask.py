@@ -109,7 +109,12 @@ class DaskAdapter(TaskAdapter):
     always_reruns = "it reruns a task whose worker has died; let the function check whether its work was done"
 
     def __init__(self, address: str) -> None:
-        """Raises: NotRunning; NotSupported, inside a task."""
+        """Connect to Dask's scheduler, or start a local Dask cluster if the address has no host.
+
+        Raises:
+            NotRunning: No scheduler answers.
+            NotSupported: The caller is a task.
+        """
         self.check_caller()
         self._cluster: LocalCluster | None = None
         where = address.partition("://")[2]

@@ -184,5 +184,11 @@ _SYSTEMS: Final[dict[str, Callable[[str], System]]] = {"dask": Dask, "ray": Ray,
 
 
 def open_system(address: str) -> System:
-    """Connect to an address whose scheme is in `ADAPTERS`. Raises: InvalidInput, NotSupported, NotRunning."""
+    """Connect to an address whose scheme is in `ADAPTERS`.
+
+    Raises:
+        InvalidInput: The input is invalid.
+        NotSupported: The request is not supported here.
+        NotRunning: The cluster does not exist or is not running.
+    """
     return _SYSTEMS[address.partition("://")[0]](address)

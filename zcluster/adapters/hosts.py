@@ -6,7 +6,11 @@ from zcluster.errors import InvalidInput
 
 
 def host_and_port(host: str, default_port: int, example: str) -> str:
-    """Check `HOST[:PORT]`, and return it with a port. `example` is an address for the error. Raises: InvalidInput."""
+    """Check `HOST[:PORT]`, and return it with a port. `example` is an address for the error.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     name, colon, port = host.rpartition(":") if not host.endswith("]") else (host, "", "")
     if not colon:
         return f"{host}:{default_port}"

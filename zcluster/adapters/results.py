@@ -36,7 +36,11 @@ class Keeper(Protocol):
     """A system that keeps large results."""
 
     def fetch(self, reference: Any) -> Future[bytes | BaseException]:
-        """Begin to fetch a kept outcome. The future gives it, or the error that prevented that. Raises: Closed."""
+        """Begin to fetch a kept outcome. The future gives it, or the error that prevented that.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
 
 
 class Kept(NamedTuple):
@@ -81,7 +85,8 @@ class ResultFuture(TaskFuture[T]):
     def succeed(self, result: Any, outcome: bytes | Kept | None) -> None:
         """Set the result, which is ignored if the outcome is kept. Do nothing if the future is done."""
         if self._begin_settling():
-            self._is_unread, self._forks = isinstance(outcome, Kept), liveness.forks
+            self._is_unread = isinstance(outcome, Kept)
+            self._forks = liveness.forks
             if self._is_unread or type(result) not in ATOMS:  # the program cannot change an atom
                 self._encoded = outcome
             if self._is_wanted:
@@ -103,27 +108,39 @@ class ResultFuture(TaskFuture[T]):
     def result(self, timeout: float | None = None) -> T:
         super().result(timeout)
         if self._is_unread:
-            self._read(None if timeout is None else max(timeout, FETCH_S))
+            if timeout is not None:
+                timeout = max(timeout, FETCH_S)
+            self._read(timeout)
         return super().result()
 
     def _read(self, timeout: float | None) -> None:
-        """Replace a large result by its value, or by the error that prevents that. Raises: TimeoutError."""
+        """Replace a large result by its value, or by the error that prevents that.
+
+        Raises:
+            TimeoutError: The time limit has passed.
+        """
         try:
             result, error = unpack(self._fetch(timeout))
         except TimeoutError:
             raise
         except Exception as failure:
-            result, error = None, failure
+            result = None
+            error = failure
         with self._condition:
             if self._is_unread:  # all threads get the same object
-                self._result, self._exception, self._is_unread = result, error, False
+                self._result = result
+                self._exception = error
+                self._is_unread = False
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
         # asyncio calls `result` in its loop, which a fetch would block, and waits for ever if that call raises.
         is_awaited = getattr(fn, "__module__", None) == "asyncio.futures"
-        super().add_done_callback(partial(_call_after_reading, fn) if is_awaited else fn)
+        if is_awaited:
+            fn = partial(_call_after_reading, fn)
+        super().add_done_callback(fn)
 
     def _fetch(self, timeout: float | None) -> bytes:
+        """Return the pickled outcome, fetching it from Dask or Ray if it is kept there."""
         encoded = self._encoded
         if encoded is None:
             raise Closed(
@@ -150,17 +167,26 @@ class ResultFuture(TaskFuture[T]):
                 self._fetching = encoded.keeper.fetch(encoded.reference)
 
     def as_input(self, keeper: Keeper | None) -> bytes | Kept:
-        """Return the result for a call on the system of `keeper`. Raises: whatever `result` raises."""
+        """Return the result for a call on the system of `keeper`.
+
+        Raises:
+            Exception: Whatever `result` raises.
+        """
         self._is_input = True
         encoded = self._encoded
-        if isinstance(encoded, Kept):
-            return encoded if encoded.keeper is keeper else self._fetch(None)
-        return dump_result(self.result()) if encoded is None else encoded
+        if encoded is None:
+            return dump_result(self.result())
+        if isinstance(encoded, Kept) and encoded.keeper is not keeper:
+            return self._fetch(None)
+        return encoded
 
     def leave_keeper(self, timeout: float) -> bool:
         """Fetch a kept result, unless it was read or was only an intermediate. Return False if the time ran out."""
         try:
-            self._encoded = self._fetch(timeout) if self._is_unread and not self._is_input else None
+            if self._is_unread and not self._is_input:
+                self._encoded = self._fetch(timeout)
+            else:
+                self._encoded = None
         except Exception as error:
             self._encoded = dump_failure(Closed(f"the client closed before it had this large result: {error!r}"))
             return not isinstance(error, TimeoutError)
@@ -168,6 +194,8 @@ class ResultFuture(TaskFuture[T]):
 
 
 def _call_after_reading(callback: Callable[[Any], object], future: Any) -> None:
+    """Call a done callback once `result` will not block. A large result is fetched first, in another thread."""
+
     def read_and_call() -> None:
         future._read(None)
         callback(future)
@@ -188,16 +216,34 @@ def fetch_before_close(futures: Sequence[ResultFuture[Any]]) -> None:
 
 def input_error(failure: Ending | None) -> BaseException | None:
     """Return the error that ends a dependant, given `Inputs.failure`."""
-    return failure if failure is None or isinstance(failure, BaseException) else CancelledError()
+    if failure is None or isinstance(failure, BaseException):
+        return failure
+    return CancelledError()
 
 
 def with_inputs(packed: Packed, keeper: Keeper | None) -> tuple[bytes, list[Any]]:
-    """Return the arguments of `calls.run_call` for a call whose inputs have results. Raises: Unpicklable, Closed."""
+    """Return the arguments of `calls.run_call` for a call whose inputs have results.
+
+    Raises:
+        Unpicklable: A value cannot be pickled or unpickled.
+        Closed: The object, or its client, has been closed.
+    """
     if not packed.futures:
         return packed.join([]), packed.scattered
-    results = [
-        future.as_input(keeper) if isinstance(future, ResultFuture) else dump_result(future.result())
-        for future in packed.futures
-    ]
-    call = packed.join([None if isinstance(result, Kept) else result for result in results])
-    return call, [*packed.scattered, *(result.reference for result in results if isinstance(result, Kept))]
+    outcomes: list[bytes | None] = []  # None for each result that the system passes on itself
+    references = list(packed.scattered)
+    for future in packed.futures:
+        result = _as_input(future, keeper)
+        if isinstance(result, Kept):
+            outcomes.append(None)
+            references.append(result.reference)
+        else:
+            outcomes.append(result)
+    return packed.join(outcomes), references
+
+
+def _as_input(future: Future[Any], keeper: Keeper | None) -> bytes | Kept:
+    """Return the result of any done future, in the form in which a call on the system of `keeper` gets it."""
+    if isinstance(future, ResultFuture):
+        return future.as_input(keeper)
+    return dump_result(future.result())

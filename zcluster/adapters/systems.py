@@ -200,7 +200,13 @@ def _outdated(spec: ClusterSpec, version: int) -> str:
 
 
 def running_cluster(directory: str | Path) -> ClusterSystem:
-    """Return the cluster in a directory. Raises: NotRunning, NoPermission, LimitReached (no descriptors left)."""
+    """Return the cluster in a directory.
+
+    Raises:
+        NotRunning: The cluster does not exist or is not running.
+        NoPermission: This process has no access to the cluster.
+        LimitReached: No descriptors left.
+    """
     check_descriptors(CLIENT_DESCRIPTORS)
     spec = load_spec(Path(directory))
     if not is_running(spec):

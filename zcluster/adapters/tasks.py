@@ -74,7 +74,11 @@ class TaskAdapter(ABC):
 
     @abstractmethod
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
-        """Cancel calls by their handles, and return whether each was cancelled. Raises: NotSupported."""
+        """Cancel calls by their handles, and return whether each was cancelled.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
 
     @abstractmethod
     def scatter(self, value: Any) -> Any: ...
@@ -84,7 +88,11 @@ class TaskAdapter(ABC):
 
     @abstractmethod
     def actors(self) -> ActorBackend:
-        """Return the backend for actors. Raises: NotSupported."""
+        """Return the backend for actors.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
 
     @abstractmethod
     def check_caller(self) -> None:
@@ -239,7 +247,12 @@ class AdapterBackend:
         return sibling
 
     def actors(self) -> ActorBackend:
-        """Return the backend for actors on the same system. Raises: NotSupported, Closed."""
+        """Return the backend for actors on the same system.
+
+        Raises:
+            NotSupported: The request is not supported here.
+            Closed: The object, or its client, has been closed.
+        """
         self._check_open()
         return self.adapter.actors()
 
@@ -317,7 +330,11 @@ class AdapterBackend:
         return Scattered(self.adapter.scatter(value))
 
     def cancel_calls(self, futures: list[AdapterFuture[Any]], running: bool) -> None:
-        """Cancel the given calls as far as the adapter can. Raises: NotSupported."""
+        """Cancel the given calls as far as the adapter can.
+
+        Raises:
+            NotSupported: The request is not supported here.
+        """
         with self.starting:
             handles = {future: future.started for future in futures}
             started = {future: handle for future, handle in handles.items() if handle is not None}

@@ -44,7 +44,11 @@ class EtcdAddress(NamedTuple):
         return ",".join(self.targets)
 
     def credentials(self) -> Any:
-        """Return gRPC's TLS credentials, or None for an unencrypted connection. Raises: InvalidInput."""
+        """Return gRPC's TLS credentials, or None for an unencrypted connection.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         if not self.files:
             return None
         import grpc
@@ -59,7 +63,10 @@ class EtcdAddress(NamedTuple):
 
 
 def parse(text: str) -> EtcdAddress:
-    """Raises: InvalidInput.
+    """Parse an address of etcd.
+
+    Raises:
+        InvalidInput: The address is malformed.
 
     >>> parse("etcd://one:1,two").targets
     ('one:1', 'two:2379')

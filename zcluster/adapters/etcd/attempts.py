@@ -121,7 +121,8 @@ def backoff(conflicts: int, chance: float, left_s: float) -> float:
 
     The wait shrinks with the remaining time, so that a caller that has often lost still gets many tries.
 
-    Raises: Busy, if too little time is left.
+    Raises:
+        Busy: If too little time is left.
     """
     if left_s < LAST_TRY_S:
         raise Busy("other clients kept changing these keys in etcd; nothing was changed, try again or allow more time")

@@ -74,7 +74,11 @@ Calls = Generator[Request | Backoff, Any, T]
 
 
 def encoded(key: str) -> bytes:
-    """Raises: NotSupported."""
+    """Return a key as etcd stores it.
+
+    Raises:
+        NotSupported: The key is empty.
+    """
     if not key:
         raise NotSupported("etcd has no key that is empty: give it a name")
     return key.encode()
@@ -118,13 +122,27 @@ def _range(message: Any) -> Request:
 
 def get(key: str, serializable: bool = False) -> Calls[bytes | None]:
     answer = yield _range(m.RangeRequest(key=encoded(key), serializable=serializable))
-    return answer.kvs[0].value if answer.kvs else None
+    return _value_in(answer.kvs)
 
 
 def get_meta(key: str, serializable: bool = False) -> Calls[list[Any]]:
-    """Returns: [revision, value]."""
+    """Return [revision, value] of a key, or [0, None] if it is missing."""
     answer = yield _range(m.RangeRequest(key=encoded(key), serializable=serializable))
-    return [answer.kvs[0].mod_revision, answer.kvs[0].value] if answer.kvs else [0, None]
+    return _revision_and_value_in(answer.kvs)
+
+
+def _value_in(pairs: Any) -> bytes | None:
+    """Return the value in the answer to a read of one key, or None if the key is missing."""
+    if not pairs:
+        return None
+    value: bytes = pairs[0].value
+    return value
+
+
+def _revision_and_value_in(pairs: Any) -> list[Any]:
+    if not pairs:
+        return [0, None]
+    return [pairs[0].mod_revision, pairs[0].value]
 
 
 def revision(serializable: bool = False) -> Calls[int]:
@@ -161,14 +179,20 @@ def count(prefix: str, serializable: bool = False) -> Calls[int]:
 
 
 def _update_one(*op: Any) -> Calls[Any]:
-    (result,) = yield from update(op[1], [op], op[3] if op[0] == wire.OP_INCREMENT_TTL else None)
+    """Run one append or increment, and raise its error if it has one."""
+    ttl_ms = op[3] if op[0] == wire.OP_INCREMENT_TTL else None
+    (result,) = yield from update(op[1], [op], ttl_ms)
     if isinstance(result, Error):
         raise result
     return result
 
 
 def _added(value: bytes | None, by: int) -> bytes:
-    """Raises: InvalidInput."""
+    """Return the value of a counter after an increment. A missing value counts as 0.
+
+    Raises:
+        InvalidInput: The value is no counter, or the sum is out of range.
+    """
     if value is not None and not is_counter(value):
         raise InvalidInput("the value is not a whole number; put one, or delete the key")
     new = int(value or b"0") + by
@@ -178,9 +202,12 @@ def _added(value: bytes | None, by: int) -> bytes:
 
 
 def update(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
-    """Apply increments and appends to one key, with one write. Returns: the result or the error of each.
+    """Apply increments and appends to one key, with one write.
 
     The key keeps its lease; without one it gets `ttl_ms`, if that is given.
+
+    Returns:
+        The result or the error of each.
     """
     if ttl_ms is not None:
         _whole_seconds(ttl_ms)
@@ -201,7 +228,8 @@ def update(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
             return (yield from _update_in_turn(key, ops, ttl_ms))
         if done:
             return results
-        yield Backoff(conflicts := conflicts + 1)
+        conflicts += 1
+        yield Backoff(conflicts)
 
 
 def _update_in_turn(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
@@ -216,11 +244,16 @@ def _update_in_turn(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
 
 
 def _apply_updates(value: bytes | None, ops: Ops) -> tuple[bytes | None, list[Any]]:
+    """Compute appends and increments. Return the final value, and the result or the error of each."""
     results: list[Any] = []
     for op in ops:
         try:
-            value = (value or b"") + op[2] if op[0] == wire.OP_APPEND else _added(value, op[2])
-            results.append(value if op[0] == wire.OP_APPEND else int(value))
+            if op[0] == wire.OP_APPEND:
+                value = (value or b"") + op[2]
+                results.append(value)
+            else:
+                value = _added(value, op[2])
+                results.append(int(value))
         except InvalidInput as error:
             results.append(error)
     return value, results
@@ -243,14 +276,18 @@ def list_keys(prefix: str, after: str | None, limit: int | None, serializable: b
 
 
 def _range_after(prefix: str, after: str | None) -> tuple[bytes, bytes]:
+    """Return etcd's range of the keys that have a prefix and sort after `after`."""
     first, end = prefix_range(prefix)
-    return first if after is None else max(first, after.encode() + b"\0"), end
+    if after is not None:
+        first = max(first, after.encode() + b"\0")
+    return first, end
 
 
 def _list_once(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
     first, end = _range_after(prefix, after)
     pairs: dict[str, bytes] = {}
-    page_keys, at = PAGE_KEYS, 0
+    page_keys = PAGE_KEYS
+    at = 0  # the revision of the first page, at which the others are read
     while len(pairs) != limit:
         wanted = page_keys if limit is None else min(page_keys, limit - len(pairs))
         message = m.RangeRequest(key=first, range_end=end, limit=wanted, revision=at, serializable=serializable)
@@ -267,7 +304,11 @@ def _list_once(prefix: str, after: str | None, limit: int | None, serializable: 
 
 # -- leases -----------------------------------------------------------------------------------------------------------
 def _whole_seconds(ttl_ms: int) -> int:
-    """Raises: NotSupported."""
+    """Convert a ttl to seconds.
+
+    Raises:
+        NotSupported: The ttl is no whole number of seconds.
+    """
     seconds, rest = divmod(ttl_ms, 1000)
     if rest:
         raise NotSupported(f"etcd counts whole seconds: ask for a ttl of {seconds + 1} instead of {ttl_ms / 1000:g}")
@@ -283,7 +324,11 @@ def _grant_key_lease(ttl_ms: int) -> Calls[int]:
 
 
 def grant(lease: int, ttl_ms: int) -> Calls[int]:
-    """Grant a lease and return its id. Raises: NotSupported, if etcd would keep it longer than requested."""
+    """Grant a lease and return its id.
+
+    Raises:
+        NotSupported: If etcd would keep it longer than requested.
+    """
     seconds = _whole_seconds(ttl_ms)
     try:
         answer = yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
@@ -313,7 +358,9 @@ def revoke(lease: int) -> Calls[bool]:
 def _read_pair(key: str) -> Calls[Any]:
     """Return etcd's record of a key; a missing key has an empty one, with `mod_revision` 0."""
     answer = yield _range(m.RangeRequest(key=encoded(key)))
-    return answer.kvs[0] if answer.kvs else m.KeyValue()
+    if not answer.kvs:
+        return m.KeyValue()
+    return answer.kvs[0]
 
 
 def _put_if_unchanged(key: str, revision: int, **put: Any) -> Calls[bool]:
@@ -337,7 +384,8 @@ def ttl(key: str) -> Calls[float | None]:
     lease = (yield from _read_pair(key)).lease
     while lease:
         answer = yield Request(m.TIME_TO_LIVE, m.LeaseTimeToLiveRequest(ID=lease), READ)
-        asked, lease = lease, (yield from _read_pair(key)).lease
+        asked = lease
+        lease = (yield from _read_pair(key)).lease  # the key may have got another lease meanwhile
         if lease == asked:
             return float(max(0, answer.TTL))
     return None
@@ -347,7 +395,10 @@ def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
     """Restart a ttl with a keep-alive. A different ttl needs a put, because a lease's ttl is fixed."""
     seconds = None if ttl_ms is None else _whole_seconds(ttl_ms)
     conflicts = 0
-    while (pair := (yield from _read_pair(key))).mod_revision:
+    while True:
+        pair = yield from _read_pair(key)
+        if not pair.mod_revision:
+            return False
         if pair.lease and not is_key_lease(pair.lease):
             raise InvalidInput(f"{key!r} belongs to a lease, and ends with it; to give it a ttl, put it with one")
         if not pair.lease and ttl_ms is None:
@@ -362,8 +413,8 @@ def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
                 return True
         elif (yield from _put_with_new_ttl(key, pair.mod_revision, ttl_ms, ignore_value=True)):
             return True
-        yield Backoff(conflicts := conflicts + 1)
-    return False
+        conflicts += 1
+        yield Backoff(conflicts)
 
 
 # -- several operations -----------------------------------------------------------------------------------------------
@@ -405,10 +456,13 @@ def _result(op: Op, answer: Any, at: int) -> Any:
         return at
     pairs = answer.response_range.kvs
     if op[0] == wire.OP_LIST:
-        return [[part for pair in pairs for part in (key_text(pair.key), pair.value)], answer.response_range.more]
+        keys_and_values = []
+        for pair in pairs:
+            keys_and_values += [key_text(pair.key), pair.value]
+        return [keys_and_values, answer.response_range.more]
     if op[0] == wire.OP_GET:
-        return pairs[0].value if pairs else None
-    return [pairs[0].mod_revision, pairs[0].value] if pairs else [0, None]
+        return _value_in(pairs)
+    return _revision_and_value_in(pairs)
 
 
 def _are_plain(ops: Ops) -> bool:
@@ -441,12 +495,16 @@ def _runs(ops: Iterable[Op]) -> Generator[Ops, None, None]:
     written: set[str] = set()
     size_bytes = 0
     for op in ops:
-        size = OP_BYTES + (len(op[1]) + len(op[2]) if op[0] in (wire.OP_PUT, wire.OP_PUT_LEASE) else 0)
+        size = OP_BYTES
+        if op[0] in (wire.OP_PUT, wire.OP_PUT_LEASE):
+            size += len(op[1]) + len(op[2])
         again = op[0] not in _READS and op[1] in written
         full = again or len(run) == OPS_MAX or size_bytes + size > RUN_BYTES
         if run and (full or op[0] not in _PLAIN or run[0][0] not in _PLAIN):
             yield run
-            run, written, size_bytes = [], set(), 0
+            run = []
+            written = set()
+            size_bytes = 0
         run.append(op)
         size_bytes += size
         if op[0] not in _READS:
@@ -456,6 +514,7 @@ def _runs(ops: Iterable[Op]) -> Generator[Ops, None, None]:
 
 
 def _run(ops: Ops) -> Calls[list[Any]]:
+    """Send one run of a pipeline. If etcd refuses it, send its halves, until the refused operation is alone."""
     try:
         if len(ops) == 1:
             return [(yield from execute(ops[0]))]
@@ -501,7 +560,8 @@ def _transact(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[An
     )
     reads = all(op[0] in _READS for op in [*ops, *otherwise])
     answer = yield Request(m.TXN, message, READ if reads else WRITE)
-    applied, at = ops if answer.succeeded else otherwise, answer.header.revision
+    applied = ops if answer.succeeded else otherwise
+    at = answer.header.revision
     return [answer.succeeded, [_result(op, each, at) for op, each in zip(applied, answer.responses, strict=True)]]
 
 
@@ -541,7 +601,8 @@ def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Call
             guards = [_compare(key, seen[key].revision) for key in keys]
             answer = yield Request(m.TXN, m.TxnRequest(compare=guards, success=changes), WRITE)
             if not answer.succeeded:
-                yield Backoff(conflicts := conflicts + 1)
+                conflicts += 1
+                yield Backoff(conflicts)
                 continue
             at = answer.header.revision
         return [succeeded, [_stamped(result, at) for result in results]]
@@ -556,13 +617,22 @@ _THIS: Final = object()
 
 
 def _compute(entries: dict[str, _Entry], op: Op) -> Any:
-    """Apply an operation to what was read. Returns: its result. Raises: InvalidInput."""
+    """Apply an operation to what was read.
+
+    Returns:
+        Its result.
+
+    Raises:
+        InvalidInput: The input is invalid.
+    """
     code, key = op[0], op[1]
     entry = entries[key]
     if code == wire.OP_GET:
         return entry.value
     if code == wire.OP_GET_META:
-        return [_THIS if entry.revision is None and entry.value is not None else entry.revision or 0, entry.value]
+        if entry.revision is None and entry.value is not None:
+            return [_THIS, entry.value]
+        return [entry.revision or 0, entry.value]
     if code == wire.OP_DELETE:
         if entry.value is not None:
             entries[key] = _Entry(None, None, 0)
@@ -570,12 +640,17 @@ def _compute(entries: dict[str, _Entry], op: Op) -> Any:
     if code in (wire.OP_PUT, wire.OP_PUT_LEASE):
         entries[key] = _Entry(op[2], None, op[3] if code == wire.OP_PUT_LEASE else 0)
         return _THIS
-    new = (entry.value or b"") + op[2] if code == wire.OP_APPEND else _added(entry.value, op[2])
+    if code == wire.OP_APPEND:
+        new = (entry.value or b"") + op[2]
+        entries[key] = _Entry(new, None, entry.lease)
+        return new
+    new = _added(entry.value, op[2])
     entries[key] = _Entry(new, None, entry.lease)
-    return new if code == wire.OP_APPEND else int(new)
+    return int(new)
 
 
 def _write(key: str, entry: _Entry, before: _Entry) -> Any:
+    """Return the part of a transaction that stores a computed entry."""
     if entry.value is None:
         return _request_op((wire.OP_DELETE, key))
     keeps = entry.lease is None and before.value is not None
@@ -584,9 +659,12 @@ def _write(key: str, entry: _Entry, before: _Entry) -> Any:
 
 
 def _stamped(result: Any, at: int) -> Any:
+    """Replace _THIS in a computed result by the revision that the transaction got."""
     if result is _THIS:
         return at
-    return [at, result[1]] if type(result) is list and result[0] is _THIS else result
+    if type(result) is list and result[0] is _THIS:
+        return [at, result[1]]
+    return result
 
 
 _SINGLE: Final[dict[int, Callable[..., Calls[Any]]]] = {

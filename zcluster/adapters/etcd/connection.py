@@ -63,7 +63,11 @@ class WatchStream(Protocol):
     """An open call of etcd's Watch, which keeps asking for progress reports in the background."""
 
     def read(self) -> Any:
-        """A step's call: return the next answer, or None at the end. Raises: grpc.RpcError."""
+        """A step's call: return the next answer, or None at the end.
+
+        Raises:
+            grpc.RpcError: The gRPC call failed.
+        """
 
     def cancel(self) -> None: ...
 
@@ -171,7 +175,12 @@ class Connection(ABC):
                 yield Sleep(pause)
 
     def _call(self, node: int, method: m.Method, message: Any, seconds: float, metadata: Metadata) -> Steps[Any]:
-        """Send one request to one node. Raises: grpc.RpcError, Closed."""
+        """Send one request to one node.
+
+        Raises:
+            grpc.RpcError: The gRPC call failed.
+            Closed: The object, or its client, has been closed.
+        """
         try:
             stub = self.stub(node, method)
             return (yield lambda *_: interruptible(stub, message, timeout=seconds, metadata=metadata))
@@ -187,7 +196,12 @@ class Connection(ABC):
         return stub
 
     def open_watch(self, first: Any) -> Steps[tuple[int, WatchStream]]:
-        """Open a stream to the current node, and return both. Raises: Closed, Timeout."""
+        """Open a stream to the current node, and return both.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+            Timeout: The time limit has passed.
+        """
         self.check_open()
         node = self.current
         metadata = yield from self.log_in(time.monotonic() + LOGIN_S)
@@ -225,7 +239,11 @@ class Connection(ABC):
 
     # -- the choice of a node -----------------------------------------------------------------------------------------
     def find_node(self) -> Steps[None]:
-        """Choose the first node that answers. Raises: NotRunning."""
+        """Choose the first node that answers.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+        """
         for node in range(len(self._channels)):
             if (yield from self._reach(node, REACH_S)):
                 self.current = node

@@ -134,7 +134,11 @@ class Renewals:
         return answered_at is not None and now - answered_at < lease.ttl_ns // 6
 
     def turn(self, renew: Callable[[RemoteLease], object]) -> float:
-        """End the leases whose time is over, and start `renew` for those that are due. Returns: seconds to sleep."""
+        """End the leases whose time is over, and start `renew` for those that are due.
+
+        Returns:
+            Seconds to sleep.
+        """
         with self._lock:
             leases = list(self._leases)
         wake_at = boot_ns() + SLEEP_NS_MAX

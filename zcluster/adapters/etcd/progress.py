@@ -50,7 +50,9 @@ class WatchProgress:
     def take(self, answer: Any, now: float) -> list[Any]:
         """Return an answer's changes, flat, as `client.kv.watch.Reader` takes them.
 
-        Raises: StaleToken: log in, and open another stream; other errors end the watch.
+        Raises:
+            StaleToken: The caller must log in, and open another stream.
+            Error: Any other error ends the watch.
         """
         if answer.canceled:
             error = Compacted() if answer.compact_revision else refusal(answer.cancel_reason)

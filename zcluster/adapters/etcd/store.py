@@ -28,7 +28,11 @@ _forks_at_first_use: int | None = None
 
 
 def check_fork() -> None:
-    """Refuse to use gRPC on both sides of a fork, where its calls would hang. Raises: NotSupported."""
+    """Refuse to use gRPC on both sides of a fork, where its calls would hang.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     global _forks_at_first_use
     if _forks_at_first_use is None:
         _forks_at_first_use = liveness.forks
@@ -40,9 +44,12 @@ def check_fork() -> None:
 
 
 def is_serializable(consistency: Consistency | AtReplica) -> bool:
-    """Return whether any node may answer from its own state. Raises: InvalidInput.
+    """Return whether any node may answer from its own state.
 
     etcd's only other choice is a linearizable read, which also satisfies "lease" and `bounded`.
+
+    Raises:
+        InvalidInput: The input is invalid.
     """
     consistency_code(consistency)
     return consistency == "eventual"

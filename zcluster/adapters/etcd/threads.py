@@ -97,7 +97,11 @@ class EtcdBackend(Backend):
         self._keeper = LeaseKeeper(self._connection)
 
     def check_running(self) -> None:
-        """Raises: NotRunning, if no node takes a connection."""
+        """Check that etcd can be reached.
+
+        Raises:
+            NotRunning: No node takes a connection.
+        """
         run(None, self._connection.find_node())
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:

@@ -39,7 +39,13 @@ class Update:
         self.future: Future[Any] = Future()
 
     def result(self) -> Any:
-        """Return the result without waiting. Raises: its error; Busy, if it was withdrawn; Unknown, if in flight."""
+        """Return the result without waiting.
+
+        Raises:
+            Exception: Its error.
+            Busy: If it was withdrawn.
+            Unknown: If in flight.
+        """
         if self.future.cancelled():
             raise Busy(f"earlier updates of {self.target.key!r} took all of the timeout; this one was not applied")
         if not self.future.done():

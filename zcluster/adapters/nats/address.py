@@ -35,7 +35,11 @@ class NatsAddress(NamedTuple):
         return ",".join(self.targets)
 
     def connect_options(self) -> dict[str, Any]:
-        """Return the arguments of nats-py's `connect`. Raises: InvalidInput (a file for TLS is unusable)."""
+        """Return the arguments of nats-py's `connect`.
+
+        Raises:
+            InvalidInput: A file for TLS is unusable.
+        """
         if not self.files:
             return {"servers": [f"nats://{target}" for target in self.targets], **self.login}
         paths = {name: os.path.expanduser(path) for name, path in self.files.items()}
@@ -49,7 +53,10 @@ class NatsAddress(NamedTuple):
 
 
 def parse(text: object) -> NatsAddress:
-    """Raises: InvalidInput.
+    """Parse an address of NATS.
+
+    Raises:
+        InvalidInput: The address is malformed.
 
     >>> parse("nats://one:1,two").targets
     ('one:1', 'two:4222')

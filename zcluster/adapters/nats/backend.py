@@ -23,7 +23,11 @@ T = TypeVar("T")
 
 
 class NatsBackend(StreamBackend):
-    """Args: run: `connection.run` for blocking handles, and `connection.run_async` for async ones."""
+    """The `StreamBackend` for NATS JetStream.
+
+    Args:
+        run: `connection.run` for blocking handles, and `connection.run_async` for async ones.
+    """
 
     def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
         self.record_bytes_max = connection.payload_bytes_max

@@ -49,7 +49,12 @@ class NoAnswer(Exception):
 
 
 class Connection:
-    """Raises: NotRunning (no server answers), InvalidInput (the login is refused)."""
+    """A client's connection to the NATS servers.
+
+    Raises:
+        NotRunning: No server answers.
+        InvalidInput: The login is refused.
+    """
 
     def __init__(self, address: NatsAddress) -> None:
         self.address = address
@@ -95,7 +100,11 @@ class Connection:
 
     @shielded
     def submit(self, work: Work[T]) -> Future[T]:
-        """Start a coroutine without waiting for it. Raises: Closed."""
+        """Start a coroutine without waiting for it.
+
+        Raises:
+            Closed: The object, or its client, has been closed.
+        """
         if self._forks != liveness.forks:
             raise Closed("this connection to NATS belongs to the parent process; get the stream from the client again")
         with self._closing:
@@ -184,7 +193,12 @@ class Connection:
     async def request(
         self, subject: str, payload: bytes, deadline: float, headers: dict[str, str] | None = None
     ) -> bytes:
-        """Send a request once, and return the reply. Raises: NotDelivered, NoAnswer (it is lost, or the time is up)."""
+        """Send a request once, and return the reply.
+
+        Raises:
+            NotDelivered: The request has certainly not reached JetStream.
+            NoAnswer: The reply is lost, or the time is up.
+        """
         client = await self._connected()
         seconds = max(RETRY_S, deadline - time.monotonic())
         try:

@@ -113,7 +113,11 @@ class JetStream:
         return True
 
     async def _describe(self, name: str, deadline: float, stream_id: int = NO_STREAM) -> Description:
-        """Raises: Conflict, if `stream_id` is neither NO_STREAM nor the stream's id."""
+        """Ask JetStream for its description of a stream.
+
+        Raises:
+            Conflict: `stream_id` is neither NO_STREAM nor the stream's id.
+        """
         description = _checked(await self._ask(f"INFO.{nats_name(name)}", None, Description, deadline), Code.NO_STREAM)
         if stream_id not in (NO_STREAM, _info(name, description).id):
             raise Conflict(f"stream {name!r} has been deleted")
@@ -165,7 +169,11 @@ class JetStream:
         return reply.seq - 1
 
     async def check_end(self, name: str, stream_id: int, expect: int | None, deadline: float) -> int:
-        """Return the stream's next offset. Raises: Conflict (it is not `expect`, or the stream is another)."""
+        """Return the stream's next offset.
+
+        Raises:
+            Conflict: It is not `expect`, or the stream is another.
+        """
         end = _info(name, await self._describe(name, deadline, stream_id)).end
         if expect not in (None, end):
             raise Conflict(f"the next offset of stream {name!r} is {end}, not {expect}; nothing was appended")
@@ -223,7 +231,7 @@ class JetStream:
         return await self._page(name, start, stream_id, time.monotonic() + timeout)
 
     async def await_record(self, name: str, offset: int, stream_id: int) -> None:
-        """Return once a fetch at `offset` may return a record or fail. Raises: as `info`."""
+        """Return once a fetch at `offset` may return a record or fail. The errors are those of `info`."""
         looks = 0
         async with self._connection.signal(messages.appended_subjects(name)) as appended:
             while not appended.is_set():
@@ -354,7 +362,10 @@ class JetStream:
 
         Args:
             changes: The call changes the stream. It is not repeated if it may have been carried out.
-        Raises: Timeout, Unknown.
+
+        Raises:
+            Timeout: The time limit has passed.
+            Unknown: The outcome of the write is unknown.
         """
         payload = b"" if request is None else msgspec.json.encode(request)
         while True:
@@ -371,7 +382,11 @@ class JetStream:
             await self._pause(deadline, messages.TRY_AGAIN.get(reply.code, "JetStream has no leader"))
 
     async def _pause(self, deadline: float, reason: str, seconds: float = RETRY_S) -> None:
-        """Wait before another attempt. Raises: Timeout."""
+        """Wait before another attempt.
+
+        Raises:
+            Timeout: The time limit has passed.
+        """
         if time.monotonic() + seconds >= deadline:
             raise self._timeout(reason)
         await asyncio.sleep(seconds)

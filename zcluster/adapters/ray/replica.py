@@ -42,7 +42,11 @@ class _Waiting(NamedTuple):
 
 
 class RayReplica:
-    """The actor. Raises: the exception of the set-up or the constructor."""
+    """The actor.
+
+    Raises:
+        Exception: The exception of the set-up or the constructor.
+    """
 
     def __init__(self, blueprint: Blueprint) -> None:
         self._name = blueprint.name

@@ -54,7 +54,12 @@ class SharedRay:
         self._address = ""
 
     def join(self, client: RayAdapter, address: str) -> None:
-        """Initialize Ray unless the program has. Raises: NotRunning; Conflict, if other clients use another Ray."""
+        """Initialize Ray unless the program has.
+
+        Raises:
+            NotRunning: The cluster does not exist or is not running.
+            Conflict: If other clients use another Ray.
+        """
         with self._lock:
             if not ray.is_initialized():
                 self._clients.clear()  # the program has shut their Ray down
@@ -173,7 +178,13 @@ class RayAdapter(TaskAdapter):
     name = RAY
 
     def __init__(self, address: str) -> None:
-        """Raises: NotRunning, Conflict; NotSupported, inside a task."""
+        """Connect to Ray, or start it on this machine if the address has no host.
+
+        Raises:
+            NotRunning: No Ray answers.
+            Conflict: Other clients of this program use another Ray.
+            NotSupported: The caller is a task.
+        """
         self.check_caller()
         where = address.partition("://")[2]
         self.address = address if where else ""

@@ -135,7 +135,8 @@ class RayActors:
 def _status_of_living(host: Any, unless: Identity | None = None) -> Status | None:
     """Return the status of a living actor. End one whose constructor has failed, `unless` it is the given one.
 
-    Raises: Timeout.
+    Raises:
+        Timeout: The time limit has passed.
     """
     try:
         status = read_status(host, ANSWER_S)

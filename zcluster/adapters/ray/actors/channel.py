@@ -95,7 +95,11 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
         super()._wait(timeout if host is None else 0)
 
     def _wait_in_actor(self, host: Host, timeout: float | None) -> None:
-        """In an actor's own thread, wait until the call is done or the time is over. Raises: CallCycle."""
+        """In an actor's own thread, wait until the call is done or the time is over.
+
+        Raises:
+            CallCycle: The actor waits for this call, directly or through other actors.
+        """
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         host.wait, earlier = Wait(time.time_ns(), self.identity), None
         try:
@@ -155,7 +159,11 @@ class Channel:
             return _channels.setdefault(identity.id, Channel(identity, host))
 
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], retries: int) -> CallFuture[Any]:
-        """Queue a call. Raises: Unpicklable."""
+        """Queue a call.
+
+        Raises:
+            Unpicklable: A value cannot be pickled or unpickled.
+        """
         return self.call_packed(pack(RAY, Method(method), args, kwargs), retries)
 
     def call_packed(self, packed: Packed, retries: int) -> CallFuture[Any]:

@@ -186,7 +186,11 @@ def ask_status(host: Any) -> Any:
 
 
 def read_status(host: Any, timeout_s: float | None = None) -> Status | None:
-    """Return the status of a host, or None if it is gone. Raises: TimeoutError."""
+    """Return the status of a host, or None if it is gone.
+
+    Raises:
+        TimeoutError: The time limit has passed.
+    """
     if host is None:
         return None
     try:
