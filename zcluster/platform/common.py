@@ -147,7 +147,11 @@ def _is_open(descriptor: int) -> bool:
 
 
 def unread_bytes(write_end: int) -> int:
-    """Return the number of bytes that have been written to a pipe and not read yet. Raises: OSError."""
+    """Return the number of bytes that have been written to a pipe and not read yet.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if sys.platform == "darwin":  # there FIONREAD counts only at the other end
         return os.fstat(write_end).st_size
     else:
@@ -203,7 +207,11 @@ def allowed_processors() -> int:
 
 
 def spawn_session(command: list[str], environment: Mapping[str, str], actions: FileActions) -> int:
-    """Start a program in a session of its own, no signal blocked or ignored. Returns: its pid."""
+    """Start a program in a session of its own, no signal blocked or ignored.
+
+    Returns:
+        Its pid.
+    """
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     try:
         return os.posix_spawn(
@@ -216,7 +224,11 @@ def spawn_session(command: list[str], environment: Mapping[str, str], actions: F
 
 
 def read_boot_id() -> str:
-    """The kernel's random name for this boot. Raises: OSError, where there is no such file."""
+    """The kernel's random name for this boot.
+
+    Raises:
+        OSError: Raised where there is no such file.
+    """
     with open("/proc/sys/kernel/random/boot_id") as file:
         return file.read().strip()
 

@@ -19,7 +19,11 @@ from zcluster.platform.common import Poller
 
 
 def open_epoll() -> Poller:
-    """Return an epoll object whose `poll` lets the program's other threads run. Raises: NotSupported."""
+    """Return an epoll object whose `poll` lets the program's other threads run.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None:
         raise removed("epoll")

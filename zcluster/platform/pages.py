@@ -56,7 +56,11 @@ class Pages:
     """A range of whole pages that are write-protected."""
 
     def __init__(self, descriptors: _Descriptors, start: int, end: int) -> None:
-        """Protect the pages from `start` to `end`. Raises: OSError."""
+        """Protect the pages from `start` to `end`.
+
+        Raises:
+            OSError: A system call failed.
+        """
         self._descriptors, self._start, self._end = descriptors, start, end
         self._written = False
         with _lock:

@@ -26,7 +26,11 @@ def new_address(purpose: str) -> str:
 
 
 def message_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two connected sockets that keep the boundaries of messages. Raises: OSError."""
+    """Return two connected sockets that keep the boundaries of messages.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if not PORTABLE:
         return socket.socketpair(socket.AF_UNIX, SOCK_SEQPACKET)
     one, other = socket.socketpair()
@@ -41,7 +45,11 @@ def message_socket(descriptor: int) -> socket.socket:
 
 
 def listen(address: str, *, stream: bool = False) -> socket.socket:
-    """Return a socket that listens at a `new_address` or a path, for messages or a `stream`. Raises: OSError."""
+    """Return a socket that listens at a `new_address` or a path, for messages or a `stream`.
+
+    Raises:
+        OSError: A system call failed.
+    """
     with ExitStack() as on_error:
         listener: socket.socket
         if PORTABLE:
@@ -81,9 +89,12 @@ def message_listener(descriptor: int) -> socket.socket:
 
 
 def accept(listener: socket.socket, *, any_user: bool = False) -> socket.socket | None:
-    """Return the next connection; None if it came from another user. Raises: OSError.
+    """Return the next connection; None if it came from another user.
 
     `any_user` is for a socket file, whose permissions have decided already.
+
+    Raises:
+        OSError: A system call failed.
     """
     peer, _ = listener.accept()
     if not any_user and not _is_same_user(peer):
@@ -95,7 +106,11 @@ def accept(listener: socket.socket, *, any_user: bool = False) -> socket.socket 
 
 
 def connect(address: str, *, stream: bool = False) -> socket.socket:
-    """Connect to a `new_address` or a path. Raises: OSError, also if another user listens there."""
+    """Connect to a `new_address` or a path.
+
+    Raises:
+        OSError: A system call failed. Also raised if another user listens there.
+    """
     try:
         return _connect(address, stream, portable=PORTABLE)
     except (ConnectionRefusedError, FileNotFoundError) as error:
@@ -113,7 +128,11 @@ def connect(address: str, *, stream: bool = False) -> socket.socket:
 
 
 def connect_file(path: str) -> socket.socket:
-    """Connect a stream to a socket file in a trusted directory, whichever user listens. Raises: OSError."""
+    """Connect a stream to a socket file in a trusted directory, whichever user listens.
+
+    Raises:
+        OSError: A system call failed.
+    """
     return _connect(path, True, portable=False, any_user=True)
 
 

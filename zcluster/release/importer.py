@@ -66,7 +66,11 @@ class Snapshot:
         return self.data[start:end]
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        """Find a module of zcluster. Raises: ModuleNotFoundError, if only the installed release has it."""
+        """Find a module of zcluster.
+
+        Raises:
+            ModuleNotFoundError: If only the installed release has it.
+        """
         if name == "zcluster":
             stem = self.directory
         elif name.startswith("zcluster.") and path and f"{path[0]}/".startswith(f"{self.directory}/"):

@@ -42,6 +42,7 @@ def same_release(arguments: Sequence[str]) -> Iterator[Start]:
 
     Args:
         arguments: for the interpreter. Only those that begin with -m or -c get the snapshot.
+
     Raises:
         OSError: the snapshot cannot be written, and the installed files are of another release.
     """
@@ -90,7 +91,11 @@ def share_with_children() -> None:
 
 
 def _open(snapshot: Snapshot) -> int:
-    """Return a new descriptor, from INHERITED_MIN on, of a file that holds the snapshot. Raises: OSError."""
+    """Return a new descriptor, from INHERITED_MIN on, of a file that holds the snapshot.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if snapshot.file is not None:
         descriptor, status = snapshot.file
         with suppress(OSError):  # a user's code may have closed the descriptor, and opened another file

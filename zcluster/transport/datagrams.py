@@ -67,7 +67,8 @@ class _Datagrams:
 class DatagramReceiver(_Datagrams):
     """A socket that receives datagrams at an endpoint. `fileno` is readable (level-triggered) while any wait.
 
-    Raises: OSError (no descriptor, the name is in use).
+    Raises:
+        OSError: No descriptor, the name is in use.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -131,7 +132,9 @@ class DatagramLink(DatagramReceiver):
     Attributes:
         accepted: the server has got the `offer`, and answered here.
         fd: the descriptor, until `close`.
-    Raises: OSError. The server takes no datagrams, or there is no descriptor.
+
+    Raises:
+        OSError: A system call failed. The server takes no datagrams, or there is no descriptor.
     """
 
     def __init__(self, server: str) -> None:
@@ -234,7 +237,11 @@ def _is_abandoned(path: str) -> bool:
 
 
 class DatagramSender(_Datagrams):
-    """Sends to any number of endpoints. Raises: OSError (no descriptor)."""
+    """Sends to any number of endpoints.
+
+    Raises:
+        OSError: No descriptor.
+    """
 
     def send(self, endpoint: str, message: bytes) -> bool:
         """Return whether the message was sent. It is not if the receiver is missing or its queue is full."""

@@ -101,7 +101,11 @@ class Rules:
         self._keep([*(rule for rule in self.all if rule.kind not in order.lift), *order.rules])
 
     def expire(self, now: Nanoseconds) -> bool:
-        """Forget the rules whose time is over. Returns: whether there were any."""
+        """Forget the rules whose time is over.
+
+        Returns:
+            Whether there were any.
+        """
         if now < self.next_end:
             return False
         self._keep(rule for rule in self.all if rule.until > now)
@@ -177,6 +181,7 @@ class FaultyNetwork(Generic[MessageT]):
     Args:
         send: hands a message to the link of a replica.
         expired: called when the time of rules is over, with how many are left.
+
     Attributes:
         active: False: nothing is to be asked here.
         lost, delayed, duplicated: messages so far, for `status`.
@@ -203,7 +208,11 @@ class FaultyNetwork(Generic[MessageT]):
         self._changed(now)
 
     def forget(self, peer: ReplicaId, now: Nanoseconds) -> bool:
-        """The process of `peer` is gone. Returns: whether there were rules about it."""
+        """The process of `peer` is gone.
+
+        Returns:
+            Whether there were rules about it.
+        """
         forgotten = self.rules.forget(peer)
         if forgotten:
             self._changed(now)
@@ -232,7 +241,8 @@ class FaultyNetwork(Generic[MessageT]):
     ) -> list[tuple[Envelope, MessageT]]:
         """Call it once a turn, with what the links have received.
 
-        Returns: what arrives now, messages included that were held until now. What is due to leave, leaves.
+        Returns:
+            What arrives now, messages included that were held until now. What is due to leave, leaves.
         """
         if self.rules.expire(now):
             self._changed(now)

@@ -111,7 +111,11 @@ class Admission:
 
 
 def check_admission(directory: Path, processes: Iterable[str]) -> None:
-    """Before a client connects to these. Raises: LimitReached, if one of them takes no more clients."""
+    """Before a client connects to these.
+
+    Raises:
+        LimitReached: If one of them takes no more clients.
+    """
     for process in processes:
         try:
             pid, ticks, limit = map(int, _note(directory, process).read_text().split())
@@ -148,13 +152,21 @@ def _spare() -> int:
 
 # -- users' programs --------------------------------------------------------------------------------------------------
 def prepare_client(directory: Path, processes: Collection[str]) -> None:
-    """Before a client opens connections to these: is there room, here and there? Raises: LimitReached."""
+    """Before a client opens connections to these: is there room, here and there?
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
+    """
     check_admission(directory, processes)
     check_descriptors(CLIENT_DESCRIPTORS + CONNECTION_DESCRIPTORS * len(processes))
 
 
 def check_descriptors(count: int) -> None:
-    """See whether `count` more can be opened, and HEAD_ROOM besides. Raises: LimitReached, before anything is."""
+    """See whether `count` more can be opened, and HEAD_ROOM besides.
+
+    Raises:
+        LimitReached: Raised before anything is.
+    """
     taken: list[int] = []
     try:
         taken.append(os.open(os.devnull, os.O_RDONLY))
@@ -192,7 +204,11 @@ def _how_to_raise() -> str:
 
 def check_closable(descriptors: Iterable[int]) -> None:
     """A process that we start closes what it would inherit, which works below the soft limit only: a program may have
-    lowered that later. Raises: LimitReached."""
+    lowered that later.
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
+    """
     highest, limit = max(descriptors, default=0), _soft_limit()
     if highest >= limit:
         raise LimitReached(

@@ -35,7 +35,11 @@ def after_fork(hook: Callable[[], object]) -> None:
 
 
 def _notice_fork() -> int:
-    """Count a fork that has happened since the last call, and run the hooks. Returns: `forks`."""
+    """Count a fork that has happened since the last call, and run the hooks.
+
+    Returns:
+        `forks`.
+    """
     global _fork_count, _pid, forks
     pid = os.getpid()
     if pid != _pid:

@@ -25,15 +25,22 @@ class _ForkSafePoller:
 
     def __init__(self) -> None:
         self._poll = select.poll()
-        self.register, self.modify, self.unregister = self._poll.register, self._poll.modify, self._poll.unregister
+        self.register = self._poll.register
+        self.modify = self._poll.modify
+        self.unregister = self._poll.unregister
 
     def poll(self, timeout_s: float | None, events_max: int = -1, /) -> list[tuple[int, int]]:
-        while (longest_s := platform.HANG_UP_WAIT_S_MAX) and (timeout_s is None or timeout_s > longest_s):
-            if events := self._poll.poll(longest_s * 1000):
+        """Wait for events. Where the platform limits the length of one wait, wait several times."""
+        longest_s = platform.HANG_UP_WAIT_S_MAX
+        while longest_s and (timeout_s is None or timeout_s > longest_s):
+            events = self._poll.poll(longest_s * 1000)
+            if events:
                 return events
             if timeout_s is not None:
                 timeout_s -= longest_s
-        return self._poll.poll(None if timeout_s is None else timeout_s * 1000)
+        if timeout_s is None:
+            return self._poll.poll(None)
+        return self._poll.poll(timeout_s * 1000)
 
     def fileno(self) -> int:
         raise OSError("poll(2) has no descriptor")
@@ -80,15 +87,23 @@ class Reactor:
             self._without_descriptor.pop(process)()
 
     def wait(self, timeout_s: float | None) -> bool:
-        """Handle the next events. Returns: False if there were none within the timeout."""
-        return self._handle(self._poller.poll(None if timeout_s is None else max(0.0, timeout_s)))
+        """Handle the next events.
+
+        Returns:
+            False if there were none within the timeout.
+        """
+        if timeout_s is not None:
+            timeout_s = max(0.0, timeout_s)
+        return self._handle(self._poller.poll(timeout_s))
 
     def wait_until(self, deadline: Nanoseconds, *, spin: bool = False) -> bool:
         """Like `wait`, up to a monotonic time or NEVER. With `spin`, poll briefly before sleeping, to cut latency."""
         now = time.monotonic_ns()
         if spin and now < deadline < NEVER:
             return self._handle(self._spin.poll(self._poller, deadline - now, now))
-        return self._handle(self._poller.poll(max(0, deadline - now) / SECOND if deadline < NEVER else None))
+        if deadline >= NEVER:
+            return self._handle(self._poller.poll(None))
+        return self._handle(self._poller.poll(max(0, deadline - now) / SECOND))
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
         for descriptor, _ in events:

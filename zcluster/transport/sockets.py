@@ -38,7 +38,9 @@ def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
 
     Args:
         sockets_max: 0: as many as ZeroMQ allows by itself, 1,023.
-    Raises: LimitReached.
+
+    Raises:
+        LimitReached: A limit of the operating system or of the cluster was reached.
     """
     check_context()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -57,7 +59,11 @@ class Security:
 
     @classmethod
     def load(cls, spec: ClusterSpec) -> Security | None:
-        """Keys from `<cluster>/keys/cluster.key` (two lines, Z85); None for ipc. Raises: Corrupt."""
+        """Keys from `<cluster>/keys/cluster.key` (two lines, Z85); None for ipc.
+
+        Raises:
+            Corrupt: The stored data is damaged.
+        """
         if spec.settings.transport == "ipc":
             return None
         path = Path(spec.directory) / "keys" / "cluster.key"
@@ -89,9 +95,12 @@ def make_socket(
     reconnect_ms_max: int = RECONNECT_MS_MAX,
     immediate: bool = True,
 ) -> zmq.Socket[bytes]:
-    """A bound or connected socket with our options. Raises: zmq.ZMQError (address in use, ...).
+    """A bound or connected socket with our options.
 
     immediate: False lets messages wait for a connection that is not made yet.
+
+    Raises:
+        zmq.ZMQError: Address in use, ...
     """
     socket = context.socket(kind)
     socket.linger = 0
@@ -175,7 +184,10 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
     Args:
         shared_bytes: parts of this size and more are not copied: they must not change, and the library starts a thread
             for giving them back.
-    Raises: zmq.Again (the queue is full, or no peer is connected), zmq.ZMQError (EHOSTUNREACH on a ROUTER).
+
+    Raises:
+        zmq.Again: The queue is full, or no peer is connected.
+        zmq.ZMQError: EHOSTUNREACH on a ROUTER.
     """
     last = len(parts) - 1
     for i in range(last):
@@ -202,7 +214,11 @@ def receive_multipart(socket: zmq.Socket[bytes]) -> list[bytes] | None:
 
 
 def _take(socket: zmq.Socket[bytes]) -> list[bytes]:
-    """One message. Raises: zmq.Again. A frame knows whether more follow, which costs half of asking the socket."""
+    """Receive one message. A frame knows whether more follow, which costs half of asking the socket.
+
+    Raises:
+        zmq.Again: No message is waiting.
+    """
     frame = _raw_receive(socket, _DONTWAIT, False)
     parts = [frame.bytes]
     while frame.more:

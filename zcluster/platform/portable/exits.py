@@ -64,7 +64,11 @@ class _Watcher:
         self.is_running = False
 
     def start(self) -> None:
-        """Needs the lock. Raises: OSError."""
+        """Needs the lock.
+
+        Raises:
+            OSError: A system call failed.
+        """
         if self.is_running:
             return
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -146,7 +150,8 @@ os.register_at_fork(
 def open_process(pid: int) -> int:
     """Return a descriptor that becomes readable when a process has exited. The caller closes it.
 
-    Raises: OSError; with one of `NO_PROCESS` if there is no such process.
+    Raises:
+        OSError: The process cannot be watched. The number is one of `NO_PROCESS` if there is no such process.
     """
     stat = None
     with suppress(PermissionError):
@@ -180,14 +185,22 @@ def has_exited(process: int, timeout_s: float | None = 0.0) -> bool:
 
 
 def signal_process(process: int, number: int) -> None:
-    """Send a signal to a process from `open_process`, and never to a successor with its id. Raises: OSError."""
+    """Send a signal to a process from `open_process`, and never to a successor with its id.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if has_exited(process):
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
     os.kill(_watcher.by_callers_end[process].pid, number)
 
 
 def child_has_exited(pid: int, *, wait: bool = False) -> bool:
-    """Whether a child has exited, without reaping it. Raises: ChildProcessError may say that it is reaped."""
+    """Return whether a child has exited, without reaping it.
+
+    Raises:
+        ChildProcessError: The child has been reaped. Not every platform reports that.
+    """
     watched = _Watched(pid, None, True)
     while not (exited := watched.has_exited()) and wait:
         time.sleep(0.001)
@@ -202,7 +215,11 @@ def fork() -> int:
 
 
 def list_threads() -> list[Thread]:
-    """Return the threads of this process, including those of C libraries. Raises: OSError, where that is unknown."""
+    """Return the threads of this process, including those of C libraries.
+
+    Raises:
+        OSError: Raised where that is unknown.
+    """
     raise OSError(errno.ENOTSUP, "portable mode does not list them")
 
 
@@ -215,9 +232,12 @@ def signal_at_parent_death(number: int) -> None:
 
 
 def wait_signal(numbers: Collection[int]) -> tuple[int, bool]:
-    """Wait for one of some blocked signals. Returns: its number, and whether the terminal has sent it.
+    """Wait for one of some blocked signals.
 
     Where the sender is unknown, SIGINT and SIGQUIT count as the terminal's while this process is in its foreground.
+
+    Returns:
+        Its number, and whether the terminal has sent it.
     """
     number = signal.sigwait(numbers)
     if number in (signal.SIGINT, signal.SIGQUIT):

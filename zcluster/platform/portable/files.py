@@ -34,12 +34,20 @@ def _temporary_file(mode: int) -> int:
 
 
 def memory_file(name: str) -> int:
-    """Return a new file without a name, which stays in memory if possible. `name` is for debugging. Raises: OSError."""
+    """Return a new file without a name, which stays in memory if possible. `name` is for debugging.
+
+    Raises:
+        OSError: A system call failed.
+    """
     return _temporary_file(0o600)
 
 
 def unnamed_file(directory: str | os.PathLike[str]) -> int:
-    """Return a new file without a name, on the file system of a directory. Raises: OSError."""
+    """Return a new file without a name, on the file system of a directory.
+
+    Raises:
+        OSError: A system call failed.
+    """
     return _create_unlinked(directory, 0o600)
 
 
@@ -53,14 +61,22 @@ def read_umask() -> int:
 
 
 def reserve(file: int, size_bytes: int) -> None:
-    """Allocate the space of an empty file. Raises: OSError."""
+    """Allocate the space of an empty file.
+
+    Raises:
+        OSError: A system call failed.
+    """
     zeros, done = memoryview(bytes(min(size_bytes, _ZEROS_BYTES))), 0
     while done < size_bytes:
         done += os.pwrite(file, zeros[: size_bytes - done], done)
 
 
 def sync(file: int) -> None:
-    """Make a file or a directory durable, even against a loss of power. Raises: OSError."""
+    """Make a file or a directory durable, even against a loss of power.
+
+    Raises:
+        OSError: A system call failed.
+    """
     if sys.platform == "darwin":  # there fsync(2) leaves the data in the drive's cache
         try:
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
@@ -77,7 +93,11 @@ def sync_data(file: int) -> None:
 
 
 def exchange(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> None:
-    """Swap two names of one file system atomically. Raises: OSError; ENOSYS, EINVAL or ENOTSUP where it cannot."""
+    """Swap two names of one file system atomically.
+
+    Raises:
+        OSError: The swap failed. The number is ENOSYS, EINVAL or ENOTSUP where the system has no such call.
+    """
     if sys.platform != "darwin":
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     else:
@@ -88,18 +108,25 @@ def exchange(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> None
 
 
 def check_unshared(file: int) -> None:
-    """Raises: OSError, unless it is certain that no other process has a file open or mapped."""
+    """Check that no other process has a file open or mapped.
+
+    Raises:
+        OSError: That is not certain. The portable implementation can never tell.
+    """
     raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
 
 
 class Marks:
-    """One holder of numbered marks on a directory, which vanish with their process. Raises: OSError.
+    """One holder of numbered marks on a directory, which vanish with their process.
 
     A holder does not see its own marks, but those of other holders, also in the same process. A copy of the directory
     has none.
 
     POSIX record locks would not do: a process loses them when it closes any descriptor of the file. So a holder keeps
     one file locked with flock(2), and a mark is a hard link to it: `marks/MARK.HOLDER`.
+
+    Raises:
+        OSError: A system call failed.
     """
 
     def __init__(self, directory: str) -> None:

@@ -174,7 +174,11 @@ _pollers: Final[weakref.WeakValueDictionary[int, _Poller]] = weakref.WeakValueDi
 
 
 def open_poller() -> Poller:
-    """Return a poller whose `poll` lets the program's other threads and greenlets run. Raises: NotSupported."""
+    """Return a poller whose `poll` lets the program's other threads and greenlets run.
+
+    Raises:
+        NotSupported: The request is not supported here.
+    """
     if not hasattr(select, "poll"):
         from zcluster.platform.green import removed
 
@@ -183,7 +187,11 @@ def open_poller() -> Poller:
 
 
 def datagram_socket() -> socket:
-    """Return a Unix datagram socket that does not block. Raises: OSError."""
+    """Return a Unix datagram socket that does not block.
+
+    Raises:
+        OSError: A system call failed.
+    """
     created = socket(AF_UNIX, SOCK_DGRAM)
     created.setblocking(False)
     for option in (SO_SNDBUF, SO_RCVBUF):  # by default macOS sends none above 2 KiB, and queues only 4 KiB of them

@@ -37,9 +37,12 @@ def boot_id() -> str:
 
 
 def _start_seconds(process: Any) -> float:
-    """The kernel's own record of a process's start. Raises: NotSupported, if this psutil does not give it.
+    """The kernel's own record of a process's start.
 
     The public `create_time` follows changes of the system's clock, so a living process would seem to be another one.
+
+    Raises:
+        NotSupported: If this psutil does not give it.
     """
     import psutil
 
@@ -55,7 +58,11 @@ def _start_seconds(process: Any) -> float:
 
 
 def read_stat(pid: int) -> Stat | None:
-    """The state of a process; None if none can be seen. Raises: OSError, if the system refuses to tell."""
+    """The state of a process; None if none can be seen.
+
+    Raises:
+        OSError: If the system refuses to tell.
+    """
     import psutil
 
     try:

@@ -140,9 +140,12 @@ class Listener(socket.socket):
 
 
 def path_of(address: str) -> str:
-    """Return the socket file that stands for an abstract address. Raises: OSError, unless its directory is private.
+    """Return the socket file that stands for an abstract address.
 
     The directory is the same for all processes of a user, whatever their environment.
+
+    Raises:
+        OSError: Raised unless its directory is private.
     """
     directory = _directory()
     status = os.lstat(directory)
@@ -161,7 +164,11 @@ def _note_of(path: str, pid: int) -> str:
 
 
 def bind(listener: Listener, address: str) -> None:
-    """Bind to the file of an abstract address, and remove the files of dead processes. Raises: OSError."""
+    """Bind to the file of an abstract address, and remove the files of dead processes.
+
+    Raises:
+        OSError: A system call failed.
+    """
     with suppress(FileExistsError):
         os.mkdir(_directory(), 0o700)
     path = path_of(address)
