@@ -68,7 +68,7 @@ class DatagramReceiver(_Datagrams):
     """A socket that receives datagrams at an endpoint. `fileno` is readable (level-triggered) while any wait.
 
     Raises:
-        OSError: No descriptor, the name is in use.
+        OSError: No descriptor is free, or the name is in use.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -134,7 +134,7 @@ class DatagramLink(DatagramReceiver):
         fd: the descriptor, until `close`.
 
     Raises:
-        OSError: A system call failed. The server takes no datagrams, or there is no descriptor.
+        OSError: The server takes no datagrams, or there is no descriptor.
     """
 
     def __init__(self, server: str) -> None:
@@ -240,7 +240,7 @@ class DatagramSender(_Datagrams):
     """Sends to any number of endpoints.
 
     Raises:
-        OSError: No descriptor.
+        OSError: No descriptor is free.
     """
 
     def send(self, endpoint: str, message: bytes) -> bool:

@@ -124,7 +124,12 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         """React to the first use of the condition, by `wait`, `as_completed` or a callback."""
 
     def _wait(self, timeout: float | None) -> None:
-        """Block until the future is done. Raises: TimeoutError; CancelledError, optionally."""
+        """Block until the future is done.
+
+        Raises:
+            TimeoutError: The timeout has passed.
+            CancelledError: The future was cancelled. An override need not raise this.
+        """
         super().exception(timeout)
 
     def cancel(self, running: bool = False) -> bool:
@@ -135,7 +140,9 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
         Args:
             running: also stop the task if it is running. Other tasks are not affected.
-        Raises: NotSupported, where Dask or Ray cannot cancel in this way.
+
+        Raises:
+            NotSupported: Raised where Dask or Ray cannot cancel in this way.
         """
         if super().cancel():
             return True
@@ -207,7 +214,15 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         return self._state is RUNNING or (self.has_started and self._state is PENDING)
 
     def result(self, timeout: float | None = None) -> T:
-        """Return the task's result. Raises: the task's exception; WorkerDied, TimeoutError, CancelledError, Closed."""
+        """Return the task's result.
+
+        Raises:
+            Exception: The task's exception.
+            WorkerDied: The worker process died.
+            TimeoutError: The time limit has passed.
+            CancelledError: The call was cancelled.
+            Closed: The object, or its client, has been closed.
+        """
         if self._state is not FINISHED:
             if self._state not in _DONE_STATES:
                 self._wait(timeout)
