@@ -17,7 +17,7 @@ from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, send_events
 from zcluster.gateway.exchange import EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.values import Arguments, check_plain, jsonable
-from zcluster.tasks.shipping.payload import RemoteTraceback
+from zcluster.shipping.payload import RemoteTraceback
 
 
 class Returned(msgspec.Struct):
