@@ -20,7 +20,7 @@ class LogFiles(Struct):
 
 
 class CheckpointFile(Struct):
-    """`sound`: whether the checksums hold, or None if the file was not read."""
+    """One checkpoint on a node's disk. `sound`: whether its checksums hold, or None if it was not read."""
 
     index: int
     term: int

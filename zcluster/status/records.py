@@ -95,7 +95,7 @@ class ProcessStatus(Record, kw_only=True):
 
 
 class WorkerStatus(ProcessStatus, kw_only=True):
-    """`registered`: the router knows the worker. `draining`: the worker is being removed, and finishes its task."""
+    """A running worker. `registered`: the router knows it. `draining`: it is being removed, and finishes its task."""
 
     node: str
     registered: bool = True
