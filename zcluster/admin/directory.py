@@ -467,7 +467,7 @@ def _remove_leftover(path: Path) -> None:
 
 
 def _lives(owner: str) -> bool:
-    """`owner`: "PID:STARTTICKS", or a pid alone."""
+    """Return whether the owner's process is alive. `owner` is "PID:STARTTICKS", or a pid alone."""
     if ":" not in owner:
         stat = system.read_stat(int(owner))
         return stat is not None and not stat.dead

@@ -132,7 +132,8 @@ def describe(
         status.deployments_inactive = list(deployments.read_inactive(spec.path))
         status.services = describe_services(supervisor.job_runners, stored.services)
         status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
-        status.outdated = find_outdated(spec, supervisor, installed_version) if installed_version else {}
+        if installed_version:
+            status.outdated = find_outdated(spec, supervisor, installed_version)
     judge(status, config.command(Path(spec.directory), "zcluster"))
     return status
 
@@ -244,25 +245,46 @@ def _describe_node(
 
 
 def _role(member: NodeSpec, process: ChildProcess, reply: NodeReply | None, is_voter: bool) -> str:
-    if reply is None and process.state == "up":
-        return "paused" if process.paused else "silent"
+    """Return the role that a status shows. Without a reply from the replica, it is the state of its process."""
     if reply is None:
-        return "failed" if process.failure else "down"
+        return _role_without_reply(process)
     if member.phase == LEAVING:
         return "leaving" if is_voter else "draining"
-    return reply.role if is_voter else "learner"
+    if not is_voter:
+        return "learner"
+    return reply.role
+
+
+def _role_without_reply(process: ChildProcess) -> str:
+    if process.state == "up":
+        return "paused" if process.paused else "silent"
+    if process.failure:
+        return "failed"
+    return "down"
 
 
 def _describe_down(process: ChildProcess) -> Down:
-    reason, since_ms = process.down_reason, process.down_since_ms
+    """Describe why and since when a replica is down: by the user's command, or else by its last exit."""
+    reason = process.down_reason
+    since_ms = process.down_since_ms
     if reason is None:
-        reason, since_ms = process.exit, process.exit_ms
+        reason = process.exit
+        since_ms = process.exit_ms
     if process.failure:
         code = "failed"
+    elif reason in system.signal_names():
+        code = "killed"
+    elif reason == "stopped":
+        code = "stopped"
     else:
-        code = "killed" if reason in system.signal_names() else "stopped" if reason == "stopped" else "down"
-    seconds = round(time.time() - since_ms / 1000, 1) if since_ms else None
-    return Down(reason, code, seconds, f"{reason} {age_text(seconds)} ago" if reason and since_ms else reason)
+        code = "down"
+    if not since_ms:
+        return Down(reason, code, None, reason)
+    seconds = round(time.time() - since_ms / 1000, 1)
+    text = reason
+    if reason:
+        text = f"{reason} {age_text(seconds)} ago"
+    return Down(reason, code, seconds, text)
 
 
 def describe_quorums(voters: int, accept_quorum: int) -> Quorums:
