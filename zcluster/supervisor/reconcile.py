@@ -76,7 +76,7 @@ class Asked(NamedTuple):
 
 
 class Reconciler:
-    """See the module's drawing.
+    """Carries out membership changes, one step of `plan` at a time. The module's docstring has a diagram.
 
     Args:
         use: takes over a description that has been written.
@@ -197,7 +197,7 @@ class Reconciler:
             raise Conflict(f"{node} is running; stop it first: {config.command(self.fleet.spec.path)} stop {node}")
 
     def _outcome(self, *, changed: bool) -> dict[str, Any]:
-        """`absent`: nodes that are kept down, and join when they are started."""
+        """Build the reply to a change. `absent` names the nodes that are kept down, and join when they are started."""
         nodes = self.fleet.spec.nodes
         absent = [n.name for n in nodes if n.phase != config.MEMBER]
         workers = self.fleet.spec.settings.workers

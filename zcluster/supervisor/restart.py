@@ -44,7 +44,7 @@ IMPORT_AGAIN_MS: Final = 5_000
 
 
 class Evidence(NamedTuple):
-    """Of a lack of memory; see `oom`.
+    """The signs that a process has died from a lack of memory; see `oom`.
 
     `oom_kill`: the OOM killer has just struck in its cgroup. `near_limit`: it had a limit, and was using half of it
     when last sampled, or was too young to say.
