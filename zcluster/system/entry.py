@@ -13,7 +13,7 @@ from zcluster.errors import Error
 
 
 def check_arguments(arguments: Sequence[str], usage: str) -> None:
-    """See whether there is such a cluster, and such a node of it, before anything is touched.
+    """Check that the cluster and the node in a process's arguments exist, before anything is touched.
 
     Args:
         usage: the module and the words that it takes: CLUSTER_DIRECTORY, NODE, others; in brackets what may be missing.

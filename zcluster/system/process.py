@@ -71,7 +71,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def read_usage(pid: int, *, children: bool = False) -> tuple[float, int]:
-    """(processor time in seconds, resident memory in bytes) of a process; zeros once it is gone.
+    """Return a process's processor time in seconds and resident memory in bytes, or zeros once it is gone.
 
     Args:
         children: add the processor time of those that have ended.
@@ -153,7 +153,7 @@ def _installation(executable: str, environment: dict[str, str]) -> list[str]:
 
 
 def find_processes(directory: Path | str) -> list[tuple[int, dict[str, str]]]:
-    """(pid, variables) of all living processes that were started, directly or not, for the cluster in `directory`.
+    """Find the pid and environment of each live process started, even indirectly, for the cluster in `directory`.
 
     The list is complete before a caller kills any of them. A runner dies with its parent, and if it were missed for
     that reason, its process group would survive.
@@ -273,7 +273,7 @@ class Process:
                 platform.signal_process(self.pidfd, number)
 
     def reap(self) -> int | None:
-        """After `exited`: kill what is left of its group and collect it.
+        """Kill the rest of the process's group, and collect its exit status. Call this after `exited`.
 
         Returns:
             The exit code, negative for a signal; None (unknown) for an adopted process.

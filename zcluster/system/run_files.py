@@ -216,7 +216,7 @@ def remove_remnant(directory: Path) -> None:
 
 
 def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> None:
-    """When nothing runs any more: remove sockets and run files, or all that the cluster has on disk.
+    """Remove the sockets and run files of a stopped cluster, or with `everything` all of its files.
 
     Args:
         sockets: left alone if they are another cluster's: this one is a copy of it, or was set aside (`recover`).
@@ -243,7 +243,7 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
 
 
 def remove_sockets(directory: Path, sockets: Path | str) -> None:
-    """With them go the data of tasks, see `tasks.shared_files`.
+    """Remove a cluster's sockets, and with them the data of its tasks (see `tasks.shared_files`).
 
     Raises:
         StorageError: Stored data cannot be read or written.
