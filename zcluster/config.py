@@ -142,7 +142,7 @@ class DueRestart(msgspec.Struct, frozen=True):
 
 
 class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """`cluster.json`. `directory` is where the file lies now, and `name` what that is called, whatever is stored."""
+    """The contents of `cluster.json`. `directory` and `name` come from the file's current location, not from it."""
 
     format: int
     name: str
@@ -248,7 +248,7 @@ def gateway_url(host: str, port: int) -> str:
 
 
 def parse_durability(text: str) -> tuple[str, int]:
-    """("fsync", 0) | ("interval", milliseconds) | ("none", 0).
+    """Parse a durability setting into ("fsync", 0), ("interval", milliseconds) or ("none", 0).
 
     Raises:
         InvalidInput: The input is invalid.
@@ -404,7 +404,7 @@ def user_directory() -> Path:
 
 
 def home() -> Path:
-    """Where clusters live: $ZCLUSTER_HOME, else $XDG_STATE_HOME/zcluster, else ~/.local/state/zcluster."""
+    """Return the directory of all clusters: $ZCLUSTER_HOME, $XDG_STATE_HOME/zcluster or ~/.local/state/zcluster."""
     if explicit := os.environ.get("ZCLUSTER_HOME"):
         return Path(explicit).expanduser().absolute()
     state = os.environ.get("XDG_STATE_HOME")
@@ -412,7 +412,7 @@ def home() -> Path:
 
 
 def program() -> str:
-    """How to call zcluster, for advice that can be pasted: by its path where the shell would not find it."""
+    """Return the command that starts zcluster, for advice in messages. It is a path if the shell would not find it."""
     import shutil
 
     called = os.environ.get("ZCLUSTER_COMMAND")  # set by bin/zcluster
@@ -420,7 +420,7 @@ def program() -> str:
 
 
 def command(directory: Path, called: str | None = None) -> str:
-    """How to call zcluster for the cluster in a directory. `called`: in place of `program`."""
+    """Return the zcluster command that addresses the cluster in a directory. `called` replaces `program()`."""
     directory, called = directory.absolute(), called or program()
     if directory.parent != home():
         return f"{called} -c {shlex.quote(str(directory))}"
@@ -478,13 +478,13 @@ def _socket_directories(cluster_directory: Path) -> list[Path]:
 
 
 def shared_directories(cluster_directory: Path | str, sockets: Path | str) -> tuple[str, str]:
-    """Where a cluster's large arguments and results may lie: in memory, or on its disk. `sockets`: their directory."""
+    """Return the directories for large arguments and results, in memory and on disk. `sockets`: the socket folder."""
     in_memory = f"{platform.SHARED_MEMORY}/zcluster-{os.getuid()}-{_digest(str(sockets))}"
     return in_memory, f"{cluster_directory}/run/shared"
 
 
 def old_socket_directories(cluster_directory: Path) -> list[Path]:
-    """Where an older zcluster has had its sockets, if there is anything left."""
+    """Return the socket directories that an older zcluster has left behind."""
     name = _digest(cluster_directory.absolute())
     places = [Path(os.environ.get("TMPDIR") or "/tmp") / f"zcluster-{os.getuid()}" / name]
     if runtime := os.environ.get("XDG_RUNTIME_DIR"):
