@@ -2,7 +2,8 @@
 
 Logic that a Python program could also use belongs in the layers below.
 
-Each command is in the file of its name, together with its sub-commands. `del` is in `delete`. The other files:
+Each command is in the file of its name, together with its sub-commands. `del` is in `delete`, `tokens` in `gateway`.
+The other files:
 
     main            the command group, global options, errors and exit codes; completion, version, help
     shared/         the parts that are not commands: output, argument types, settings, suggestions

@@ -233,7 +233,8 @@ def _compare_policies(
     from zcluster.errors import Error
 
     load, objectives = _understood(given)
-    workers = POLICY_WORKERS if workers is None else workers
+    if workers is None:
+        workers = POLICY_WORKERS
     if not 2 <= workers <= WORKERS_MAX:
         raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")
     policies = balancing.policies_to_compare(chosen)
@@ -247,7 +248,9 @@ def _compare_policies(
     with chdir(directory):
         for policy in chosen:
             check_balance({"balance": policy})
-        loop = plural(load.callers, "caller") + ("" if load.rate is None else f" at {load.rate:,.0f}/s")
+        loop = plural(load.callers, "caller")
+        if load.rate is not None:
+            loop += f" at {load.rate:,.0f}/s"
         app.show(f"mixed tasks ({balancing.MIX_TEXT}) · {workers} workers · {loop} · {load.duration_s:g}s per policy")
         try:
             for policy in policies:
@@ -260,14 +263,15 @@ def _compare_policies(
                 raise
             cut_short = error
     app.show("\n".join(plain_table(*balancing.trials_table(trials))))
-    first, failed = trials[0].result, [trial for trial in trials if trial.failure]
-    missed = check_objectives(first, objectives)
+    failed = [trial for trial in trials if trial.failure]
+    missed = check_objectives(trials[0].result, objectives)
     encoded = balancing.trials_to_json(trials)
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
     code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials])
-    for trial in failed if not app.json else ():
-        app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
+    if not app.json:
+        for trial in failed:
+            app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
     if cut_short is not None:
         raise cut_short
     return CHECK_FAILED if failed else code
@@ -315,10 +319,10 @@ def _announce(app: App, header: str, load: Load) -> OnProgress:
 
 
 def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
-    """Run, report, judge.
+    """Benchmark the running cluster, print the result, and check it against the objectives.
 
     Args:
-        work: of `bench kv`; None: `bench tasks`.
+        work: the workload of `bench kv`, or None for `bench tasks`.
 
     Returns:
         The exit code. Everything that can be wrong with the options is found first.
@@ -328,9 +332,12 @@ def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
 
     load, objectives = _understood(given)
     with app.connect(workers=work is None) as client:
-        settings = task_settings(client, load) if work is None else kv_settings(client, load, work)
-        on_progress = _announce(app, header(load.callers, settings), load)
-        result = run_tasks(client, load, on_progress) if work is None else run_kv(client, load, work, on_progress)
+        if work is None:
+            on_progress = _announce(app, header(load.callers, task_settings(client, load)), load)
+            result = run_tasks(client, load, on_progress)
+        else:
+            on_progress = _announce(app, header(load.callers, kv_settings(client, load, work)), load)
+            result = run_kv(client, load, work, on_progress)
     app.show(table(result))
     missed = check_objectives(result, objectives)
     return _conclude(app, given, to_json(result), missed, [("", result)])
@@ -421,20 +428,26 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
             raise InvalidInput(f"{path} is no result, because no request succeeded in it; measure it again")
     pairs = comparison.pair_runs(*(runs for _, runs in files.values()))
     for name, (path, runs) in files.items():
-        app.show(f"{name}  {path}" + (f"   {len(pairs)} of its {len(runs)} runs" if len(runs) > len(pairs) else ""))
+        title = f"{name}  {path}"
+        if len(runs) > len(pairs):
+            title += f"   {len(pairs)} of its {len(runs)} runs"
+        app.show(title)
         if saved[name].error:
             app.show(escape(f"   incomplete: {saved[name].error}"))
     for line in comparison.difference_lines(comparison.differences(pairs)):
         app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
-    worse = comparison.find_worse(pairs, tolerance) if tolerance is not None else []
-    if tolerance is not None and saved["B"].error:
-        worse.append(escape(f"it is incomplete: {saved['B'].error}"))
+    worse = []
+    if tolerance is not None:
+        worse = comparison.find_worse(pairs, tolerance)
+        if saved["B"].error:
+            worse.append(escape(f"it is incomplete: {saved['B'].error}"))
     app.outcome = CHECK_FAILED if worse else 0
     app.show("\n".join(["", *plain_table(header, rows)]))
     app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), "tolerance": tolerance, "worse": worse})
-    for sentence in worse if not app.json else ():
-        app.error(f"B is worse: {sentence}")
+    if not app.json:
+        for sentence in worse:
+            app.error(f"B is worse: {sentence}")
     ctx.exit(app.outcome)
 
 
@@ -449,12 +462,15 @@ def plan_engines(engine: str, given: dict[str, Any], load: Load, work: KvWork) -
     """
     from zcluster.bench.engines import make_plan
 
+    rounds = given["rounds"]
+    if rounds is None:
+        rounds = ROUNDS if engine == BOTH else 1
     return make_plan(
         engine,
         {name: given[name] for name in ("nodes", "durability", "transport")},
         load=load,
         work=work,
-        rounds=given["rounds"] if given["rounds"] is not None else ROUNDS if engine == BOTH else 1,
+        rounds=rounds,
         kills=given["failover"] or 0,
     )
 
@@ -509,10 +525,10 @@ class Outcome(NamedTuple):
 
 
 def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outcome:
-    """Run, show what there is, judge it.
+    """Run the rounds on temporary clusters, and print and check the results, even if the run is cut short.
 
     Raises:
-        Exception: What ended it before there was anything to show.
+        Exception: The error that ended the run before it had any result.
     """
     from zcluster.bench import check_objectives
     from zcluster.bench.engines import both_to_json, run_rounds, to_json_of
@@ -534,16 +550,13 @@ def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outc
         encoded["error"] = reason(cut_short)
     _show_engines(app, wanted, measured)
     results = {name: each.result() for name, each in measured.items()}
-    missed = [
-        f"{name}: {sentence}" if both else sentence
-        for name, result in results.items()
-        for sentence in check_objectives(result, objectives)
-    ]
-    runs = [
-        (f"{name}, round {number}", result)
-        for name, each in measured.items()
-        for number, result in enumerate(each.results, start=1)
-    ]
+    missed = []
+    for name, result in results.items():
+        prefix = f"{name}: " if both else ""
+        missed += [prefix + sentence for sentence in check_objectives(result, objectives)]
+    runs = []
+    for name, each in measured.items():
+        runs += [(f"{name}, round {number}", result) for number, result in enumerate(each.results, start=1)]
     return Outcome(encoded, missed, runs, cut_short)
 
 

@@ -10,5 +10,5 @@ _WORD = re.compile(r"[a-z]{3,}")
 
 
 def count_words(path: str) -> dict[str, int]:
-    """How often each word of at least three letters occurs in a file; capitals count as small letters."""
+    """Count the words of at least three letters in a file, ignoring case."""
     return Counter(_WORD.findall(Path(path).read_text(encoding="utf-8", errors="replace").lower()))

@@ -38,7 +38,7 @@ OK, WARN, FAIL = "ok", "warn", "fail"
 
 
 class Finding(NamedTuple):
-    """`text`: what was found; where it is not ok, with what to do about it."""
+    """The result of one check. `text` says what was found, and what to do if that is a problem."""
 
     name: str
     verdict: str
@@ -230,7 +230,7 @@ def check_disk_free() -> Finding:
 
 
 def check_sync() -> Finding:
-    """How long a small durable write takes where the data would lie: the floor of every `put`."""
+    """Time a small synced write on the disk for the clusters' data. No durable `put` can be faster."""
     from zcluster.config import home
 
     try:

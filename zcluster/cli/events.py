@@ -103,7 +103,7 @@ def _value(value: Any) -> str:
 
 # -- processes and leaders --------------------------------------------------------------------------------------------
 def _term(event: Event) -> str:
-    """`term 5`, or `ballot 7.2`."""
+    """Return `term 5`, or `ballot 7.2` with Paxos."""
     engine = event[_ENGINE]
     return words.term_phrase(engine, event["term"])
 

@@ -159,7 +159,8 @@ def list_jobs(app: App, state: State | None, queue: str | None, function: str | 
     """List jobs, oldest first. STATE is waiting, running, done, failed or cancelled (default: any)."""
     with app.connect("the jobs") as client:
         infos = client.jobs.describe(state, queue=queue, function=function, limit=limit + 1, newest=newest)
-    infos, more = infos[:limit], len(infos) > limit
+    more = len(infos) > limit
+    infos = infos[:limit]
     app.emit({"count": len(infos), "more": more, "jobs": [_job_fields(info) for info in infos]})
     rows = [
         [
@@ -186,9 +187,10 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
     """Show one job: its state, arguments, steps, progress and earlier attempts, and its result or traceback."""
     with app.connect() as client:
         job = client.jobs.get(job_id, queue=queue)
-        for update in job.updates() if follow else ():
-            if not update.ended_at:
-                _show_update(app, update)
+        if follow:
+            for update in job.updates():
+                if not update.ended_at:
+                    _show_update(app, update)
         info = job.info(reveal=reveal)
     app.emit(_job_fields(info))
     fields = {
@@ -323,9 +325,12 @@ def _show_outcome(app: App, info: JobInfo) -> int:
         if not app.json:
             app.show_value(f"{result if isinstance(result, str) else json.dumps(result)}\n".encode())
         return 0
-    kind, reason = (
-        ("JobFailed", f"failed: {info.error}") if info.state == "failed" else ("JobCancelled", "was cancelled")
-    )
+    if info.state == "failed":
+        kind = "JobFailed"
+        reason = f"failed: {info.error}"
+    else:
+        kind = "JobCancelled"
+        reason = "was cancelled"
     message = f"job {info.id} {reason}; see: {app.command} jobs show {shlex.quote(info.id)}"
     app.emit(fields | {"error": {"type": kind, "message": message}})
     if not app.json:
@@ -403,17 +408,21 @@ def cancel(
 
 def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:
     """Retry or cancel jobs, and report each. `done` is the word for success. Return the exit code."""
-    changed, unchanged = [], {}
+    changed = []
+    unchanged = {}
     for job in chosen:
         if change(job):
             changed.append(job.id)
             app.show(escape(f"{done.capitalize()} {job.id}"))
             continue
-        state = unchanged[job.id] = job.info().state
+        state = job.info().state
+        unchanged[job.id] = state
         if not app.json:
             hint = "; to interrupt it, add --running" if (done, state) == ("cancelled", "running") else ""
             app.error(escape(f"job {job.id} was not {done}: its state is {state}{hint}"))
     if not changed and not unchanged:
         app.say("no failed jobs")
     app.emit({done: changed, "unchanged": unchanged})
-    return NOT_SWAPPED if unchanged else 0
+    if unchanged:
+        return NOT_SWAPPED
+    return 0

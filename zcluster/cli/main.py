@@ -24,7 +24,7 @@ from zcluster.cli.shared.suggestions import check_options, unknown_command
 
 
 class Place(NamedTuple):
-    """Where a verb is found, and what the list of verbs says about it (so that listing them imports none)."""
+    """The module and name of a command, and its summary, so that --help can list it without importing it."""
 
     module: str
     attribute: str
@@ -245,7 +245,7 @@ LITERAL: Final = {"ignore_unknown_options": True}
 
 # -- the group --------------------------------------------------------------------------------------------------------
 class Root(_Suggesting):
-    """`zcluster`: verbs are imported when they are called, or all of them to list them."""
+    """The top-level group `zcluster`. It imports a command's module only when that command is needed."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta["zcluster.arguments"] = tuple(args)
@@ -314,7 +314,7 @@ class Root(_Suggesting):
             app.clear_transient()
 
     def _context_of(self, arguments: list[str]) -> click.Context:
-        """Of the verb that was called, for errors that do not say where they arose."""
+        """Return the context of the command that was called, for errors that do not say where they arose."""
         above = click.Context(self, info_name="zcluster")
         called = next((argument for argument in arguments if argument in VERBS), None)
         return click.Context(click.Command(called), above, called) if called is not None else above
@@ -382,7 +382,7 @@ def _current_directory_is_gone() -> bool:
 
 
 def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
-    """(type, message, exit code, a second line of advice) of an exception."""
+    """Return the type name, the message, the exit code and a line of advice for an exception."""
     if isinstance(error, click.UsageError):
         command = error.ctx.command_path if error.ctx is not None else "zcluster"
         text = error.format_message()

@@ -192,21 +192,28 @@ def append(
         batches: Iterator[list[bytes]]
         if from_input and not whole:
             batches = line_batches(_standard_input(), stream.backend.record_bytes_max + keyed, raw=raw)
+        elif whole:
+            batches = iter([[value_bytes("-")]])
         else:
-            batches = iter([[value_bytes("-")] if whole else [os.fsencode(value) for value in values]])
+            batches = iter([[os.fsencode(value) for value in values]])
         appender = Appender(stream, key, keyed, expect, timeout)
         try:
             for batch in batches:
                 appender.append(batch)
                 app.transient(f"   {plural(appender.count, 'record')} appended …")
         except BaseException:
-            if progress := appender.progress_text():
+            progress = appender.progress_text()
+            if progress:
                 app.clear_transient()
                 app.tell(progress)
             raise
     app.emit({"stream": name, "count": appender.count, "first": appender.first, "last": appender.last})
-    offsets = f", offset {appender.last}" if appender.count == 1 else f", offsets {appender.first} to {appender.last}"
-    app.say(f"appended {plural(appender.count, 'record')}{offsets if appender.count else ''}")
+    message = f"appended {plural(appender.count, 'record')}"
+    if appender.count == 1:
+        message += f", offset {appender.last}"
+    elif appender.count:
+        message += f", offsets {appender.first} to {appender.last}"
+    app.say(message)
 
 
 class Appender:
@@ -239,10 +246,14 @@ class Appender:
         try:
             offsets = self._stream.append_all(records, expect=expect, timeout=self._timeout)
         except Error as error:
-            self._in_doubt = len(records) if isinstance(error, Unknown) else 0
+            if not isinstance(error, Unknown):  # the records were certainly not appended
+                self._in_doubt = 0
             raise
-        self.first = offsets[0] if self.first is None else self.first
-        self.count, self.last, self._in_doubt = self.count + len(offsets), offsets[-1], 0
+        if self.first is None:
+            self.first = offsets[0]
+        self.count += len(offsets)
+        self.last = offsets[-1]
+        self._in_doubt = 0
 
     def progress_text(self) -> str:
         """Say how far an append came that has failed or was interrupted."""
@@ -285,9 +296,12 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
     """
     from zcluster.errors import InvalidInput, TooLarge
 
-    rest, count = b"", 0
-    chunks = iter(partial(source.read1, CHUNK_BYTES), b"")
-    for chunk in chunks if raw else _with_plain_newlines(_without_byte_order_mark(chunks)):
+    rest = b""
+    count = 0
+    chunks: Iterator[bytes] = iter(partial(source.read1, CHUNK_BYTES), b"")
+    if not raw:
+        chunks = _with_plain_newlines(_without_byte_order_mark(chunks))
+    for chunk in chunks:
         lines = (rest + chunk).split(b"\n")
         too_long = next((i for i, line in enumerate(lines) if len(line) > line_bytes_max), None)
         rest = lines.pop()
@@ -364,14 +378,20 @@ def read(
     if last is not None and position != "start":
         raise click.UsageError("--last and --from contradict each other")
     with app.connect("records") as client:
-        stream, info = (client.stream(name), client.stream(name).info()) if follow else _existing(app, client, name)
+        if follow:
+            stream = client.stream(name)
+            info = stream.info()
+        else:
+            stream, info = _existing(app, client, name)
         if not info.exists:
             app.say(f"there is no stream {name!r} yet; waiting for its first record")
         start: int | datetime | None
         if position == "end" or last is not None:
             start = max(info.first, info.end - (last or 0))
+        elif position == "start":
+            start = None
         else:
-            start = None if position == "start" else position
+            start = position
         try:
             with stream.read(start, follow=follow, timeout=timeout or 10) as reader:
                 records = _follow(reader, timeout) if follow else reader
@@ -394,16 +414,20 @@ def _follow(reader: Reader, timeout: float | None) -> Iterator[Record]:
 
 
 def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
-    output, terminal = sys.stdout.buffer, sys.stdout.isatty()
+    """Write one line for each record. Values are escaped on a terminal, and written unchanged elsewhere."""
+    output = sys.stdout.buffer
+    terminal = sys.stdout.isatty()
     app.clear_transient()
     try:
         for record in records:
-            if app.json or meta:
-                line = (_json_record(record) if app.json else _meta_record(record)).encode()
+            if app.json:
+                line = _json_record(record).encode()
+            elif meta:
+                line = _meta_record(record).encode()
+            elif terminal:
+                line = escape_lines(record.value.decode(errors="backslashreplace")).encode()
             else:
-                line = (
-                    escape_lines(record.value.decode(errors="backslashreplace")).encode() if terminal else record.value
-                )
+                line = record.value
             output.write(line + b"\n")
     finally:
         output.flush()
@@ -474,10 +498,15 @@ def trim(app: App, name: str, position: Position) -> None:
 
 
 def _offset_of(stream: Stream, info: StreamInfo, position: Position) -> int:
+    """Return the offset that a position names. For a time, that is the first record from then on."""
     from zcluster.errors import Compacted
 
+    if isinstance(position, int):
+        return position
+    if position == "start":
+        return info.first
     if not isinstance(position, datetime):
-        return position if isinstance(position, int) else info.first if position == "start" else info.end
+        return info.end
     try:
         return stream.fetch(position).start
     except Compacted:  # every record that is left is newer

@@ -51,7 +51,7 @@ def load_function(place: str) -> Callable[..., Any]:
 
 
 def parse_argument(text: str) -> Any:
-    """As JSON where it is JSON, else the text itself.
+    """Parse a command-line argument as JSON. Text that is not JSON stays a string.
 
     >>> parse_argument("3"), parse_argument('{"a": [1]}'), parse_argument("plain"), parse_argument("NaN")
     (3, {'a': [1]}, 'plain', 'NaN')

@@ -104,14 +104,14 @@ class App:
 
     @property
     def program(self) -> str:
-        """How to call zcluster again, for advice that can be pasted."""
+        """Return the command that starts zcluster, for advice that can be pasted."""
         from zcluster.config import program
 
         return program()
 
     @property
     def command(self) -> str:
-        """`program`, with -c where the cluster's name needs it."""
+        """Return `program`, followed by -c NAME if that is needed to select this cluster."""
         needed = self.name != "default" and os.environ.get("ZCLUSTER_NAME") != self.name
         return f"{self.program} -c {shlex.quote(self.name)}" if needed else self.program
 
@@ -187,7 +187,7 @@ class App:
 
     @property
     def color(self) -> bool | None:
-        """For `click.echo`: None lets it decide by whether the stream is a terminal."""
+        """Return the `color` argument for `click.echo`. With None, click uses colour only on a terminal."""
         return False if self.plain else True if os.environ.get("FORCE_COLOR") else None
 
     def animates(self) -> bool:
@@ -248,7 +248,7 @@ class App:
             self._draw(text)
 
     def notice(self, text: str) -> None:
-        """`transient`, if nothing else is said for NOTICE_S: for what is mostly done at once."""
+        """Show a `transient` line if nothing else is printed within NOTICE_S. Use it for usually quick work."""
         if self.animates():
             from threading import Timer
 
@@ -325,7 +325,7 @@ def pause(seconds: float) -> None:
 
 
 def check_reader() -> None:
-    """`pause` for no time at all: for what is busy otherwise."""
+    """Raise `BrokenPipeError` if standard output has no reader. Unlike `pause`, this does not wait."""
     pause(0)
 
 

@@ -11,7 +11,7 @@ class Program:
     """To be made in the main thread, before which nothing may be drawn on the terminal any more."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], output: int | None = None) -> None:
-        """`output`: a descriptor for its standard output, in place of ours.
+        """Start the program. `output` is a descriptor for its standard output, in place of ours.
 
         Raises:
             OSError: A system call failed.

@@ -137,7 +137,7 @@ def _parse_toml(path: Path, text: str) -> dict[str, Any]:
 
 
 def _files(config_file: Path | None, environment: Mapping[str, str], directory: Path) -> list[tuple[Path, bool]]:
-    """(path, must exist), the weakest first."""
+    """Return the settings files as (path, whether it must exist), with the lowest precedence first."""
     base = environment.get("XDG_CONFIG_HOME")
     own = (Path(base) if base else user_directory() / ".config") / "zcluster" / "config.toml"
     return [(own, False), (config_file, True) if config_file is not None else (directory / FILE_NAME, False)]
