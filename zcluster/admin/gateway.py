@@ -37,9 +37,9 @@ def wait_gateway(control: Control, *, must_serve: bool = True) -> GatewayProcess
     give_up = time.monotonic() + START_S
     while time.monotonic() < give_up:
         gateway = control.status().gateway
-        if gateway is not None and gateway.error is not None and must_serve:
-            raise Degraded(f"the cluster runs, but {gateway.error}. To do without a gateway: {command} up --gateway 0")
-        if gateway is None or gateway.state != "starting":
+        if gateway is None or gateway.state == "running" or (gateway.state == "failed" and not must_serve):
             return gateway
+        if gateway.state == "failed" and gateway.pid is None:  # with a process, the error is of an earlier attempt
+            raise Degraded(f"the cluster runs, but {gateway.error}. To do without a gateway: {command} up --gateway 0")
         time.sleep(LOOK_S)
     raise Timeout(f"the gateway has not started within {START_S:g} s; see: {command} logs gateway")

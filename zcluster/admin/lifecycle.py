@@ -27,7 +27,7 @@ from zcluster.admin.directory import (
     remove_stale_staging,
     remove_unfinished,
 )
-from zcluster.admin.gateway import GATEWAY_SETTINGS, wait_gateway
+from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
 from zcluster.admin.operations import Progress, look
 from zcluster.admin.settings import change_setting
 from zcluster.api import find_directory
@@ -100,6 +100,8 @@ def up(
     status = cluster.wait_healthy(wait_s, progress, check_data=False)
     for setting in gateway_changes:
         change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
+    if settings_given.get("gateway") and found and not guests.is_guest(directory):
+        start_gateway(cluster.control)
     if cluster.spec.settings.gateway:
         status["gateway"] = plain(wait_gateway(cluster.control, must_serve="gateway" in settings_given))
     else:

@@ -24,6 +24,7 @@ import msgspec
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
+from zcluster.admin.gateway import wait_gateway
 from zcluster.admin.operations import wait_started
 from zcluster.config import Balance, ClusterSpec, Durability, Engine, Settings, Transport, load_spec, make_settings
 from zcluster.errors import Conflict, Error, NotRunning
@@ -150,6 +151,8 @@ class LocalCluster(Cluster):
             self._guardian = _Guardian(self.control, self._owner)
             _open_clusters.add(self)
             wait_started(self, READY_S)
+            if self.spec.settings.gateway:
+                wait_gateway(self.control)
         except BaseException:
             self.close()
             raise

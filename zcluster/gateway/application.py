@@ -20,8 +20,8 @@ from zcluster.api import Client
 from zcluster.gateway import jobs, keys, openapi, services, streams
 from zcluster.gateway.admission import Admission
 from zcluster.gateway.events import reported
-from zcluster.gateway.exchange import Exchange, Route, json_response, protected, read_headers, read_query
-from zcluster.gateway.problems import Problem, invalid
+from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
+from zcluster.gateway.problems import Problem
 
 ROUTES: Final = (*keys.ROUTES, *services.ROUTES, *streams.ROUTES, *jobs.ROUTES)
 HEALTH_S: Final = 2.0
@@ -78,10 +78,7 @@ class Gateway:
         caller = await self._admission().admit(headers.get(b"authorization", b""))
         exchange = Exchange(self._client.aio, caller, scope, receive, send, headers)
         exchange.route_name = route.method + route.path
-        try:
-            exchange.names = {name: unquote(text, errors="strict") for name, text in names.items()}
-        except UnicodeDecodeError:
-            raise invalid("the path is not UTF-8 once its percent escapes are decoded") from None
+        exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
         return await route.handle(exchange)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 from starlette.requests import ClientDisconnect
@@ -29,6 +30,7 @@ WAITS_MAX: Final = 2_000
 LISTEN_AFTER_S: Final = 0.05
 """A wait notices a disconnect only after this time, which saves quick calls the cost of a task."""
 
+_STRAY_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _ONLY_ONCE: Final = frozenset({b"authorization", b"idempotency-key", b"last-event-id", b"content-type"})
 _SAFETY: Final = (
     (b"cache-control", b"no-store"),
@@ -207,12 +209,27 @@ def read_headers(scope: Scope) -> dict[bytes, bytes]:
     return {name: b", ".join(values) for name, values in lists.items()}
 
 
+def decode_name(text: str) -> str:
+    """Decode the percent escapes in a part of a path. Raises: Problem."""
+    if "%" not in text:
+        return text
+    if _STRAY_PERCENT.search(text):
+        raise invalid("the path has a % that begins no escape; write it as %25")
+    try:
+        return unquote(text, errors="strict")
+    except UnicodeDecodeError:
+        raise invalid("the path is not UTF-8 once its percent escapes are decoded") from None
+
+
 def read_query(query_string: bytes, kind: type[T]) -> T:
     """Return a request's query as an instance of `kind`. Raises: Problem."""
     if not query_string:
         return kind()
     try:
-        pairs = parse_qsl(query_string.decode(), keep_blank_values=True, errors="strict", max_num_fields=16)
+        text = query_string.decode()
+        if _STRAY_PERCENT.search(text):
+            raise ValueError("a % begins no escape; write it as %25")
+        pairs = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=16)
         fields = dict(pairs)
         if len(fields) < len(pairs):
             raise ValueError("a parameter is repeated")

@@ -112,7 +112,7 @@ async def enqueue(exchange: Exchange) -> Response:
     slot = receipts.slot_of(exchange)
 
     async def store(*_: object) -> Any:
-        value_bytes_max = kv.backend.settings.value_bytes_max
+        value_bytes_max = kv.backend.current_settings().value_bytes_max
         template = await run_async(kv, enqueueing.named_template(request.function, chosen, value_bytes_max))
         job = template.make(request.args, request.kwargs)
         recipe = _store(exchange.caller, job, template.queue, chosen)
@@ -224,7 +224,7 @@ async def send(exchange: Exchange) -> Response:
     """Send a workflow the JSON value in the body, or `true` if that is empty."""
     value = await exchange.read_json(object, default=b"true")
     check_plain([value])
-    value_bytes_max = exchange.client.kv.backend.settings.value_bytes_max
+    value_bytes_max = exchange.client.kv.backend.current_settings().value_bytes_max
 
     def recipe(job: Handle) -> Steps[bool]:
         return calls.send(job, exchange.names["name"], value, exchange.query.id, value_bytes_max)

@@ -110,7 +110,7 @@ async def put_key(exchange: Exchange) -> Response:
     exchange.caller.require_write(f"kv/{key}")
     kv = exchange.client.kv
     conditions = _conditions(exchange, key)
-    value = await exchange.read_body(kv.backend.settings.value_bytes_max)
+    value = await exchange.read_body(kv.backend.current_settings().value_bytes_max)
     slot = receipts.slot_of(exchange)
     if conditions or slot is not None:
         plan = Plan(list(conditions.values()), [Put(key=key, value_base64=value, ttl=exchange.query.ttl)], [])

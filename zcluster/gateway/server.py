@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import httptools
@@ -26,6 +26,40 @@ STALLED_S: Final = 60
 GRACE_S: Final = 2
 
 
+class _JoiningTransport:
+    """Joins the writes of one turn of the event loop.
+
+    uvicorn writes an answer's head and body separately, which costs two system calls and wakes the caller twice.
+    """
+
+    def __init__(self, transport: asyncio.Transport, loop: asyncio.AbstractEventLoop) -> None:
+        self._transport = transport
+        self._loop = loop
+        self._parts: list[bytes] = []
+        self.is_closing = transport.is_closing
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def write(self, data: bytes) -> None:
+        if not self._parts:
+            self._loop.call_soon(self._flush)
+        self._parts.append(data)
+
+    def writelines(self, parts: Iterable[bytes]) -> None:
+        for data in parts:
+            self.write(data)
+
+    def close(self) -> None:
+        self._flush()
+        self._transport.close()
+
+    def _flush(self) -> None:
+        if self._parts and not self._transport.is_closing():
+            self._transport.write(b"".join(self._parts))
+        self._parts.clear()
+
+
 class _Connection(HttpToolsProtocol):
     """Bounds the size and duration of a request's head, and serves a request that offers an upgrade.
 
@@ -36,6 +70,7 @@ class _Connection(HttpToolsProtocol):
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
+        transport = _JoiningTransport(transport, self.loop)
         super().connection_made(transport)
         self._deadline = self.loop.call_later(HEAD_S, transport.close)
 
@@ -54,14 +89,17 @@ class _Connection(HttpToolsProtocol):
                 self.parser = httptools.HttpRequestParser(self)
                 self.parser.feed_data(head + data[upgrade.args[0] :])
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
-            return
+            if self._head_bytes <= HEAD_BYTES_MAX:
+                self._refuse(Problem(400, "InvalidInput", "this is not a valid request of HTTP/1.1"))
+                return
         if self._head_bytes > HEAD_BYTES_MAX:
             self._refuse(Problem(431, "TooLarge", f"a request's head may have at most {HEAD_BYTES_MAX:,} bytes"))
         elif self._head_bytes and self._deadline is None:
             self._deadline = self.loop.call_later(HEAD_S, self.transport.close)
 
     def on_headers_complete(self) -> None:
+        if self._head_bytes > HEAD_BYTES_MAX and len(self._head_without_upgrade()) > HEAD_BYTES_MAX:
+            raise ValueError("the head is too large")  # stops the parser
         self._note_progress()
         if not self.parser.should_upgrade():
             super().on_headers_complete()

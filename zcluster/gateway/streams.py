@@ -86,7 +86,8 @@ async def append_records(exchange: Exchange) -> Response:
             raise invalid("the list has no record")
         exchange.route_name += f" {RECORDS}"  # the same bytes are another request under this media type
     else:
-        value = await exchange.read_body(stream.backend.record_bytes_max)
+        raised_max = exchange.client.kv.backend.current_settings().record_bytes_max
+        value = await exchange.read_body(max(stream.backend.record_bytes_max, raised_max))
         records = [NewRecord(key=query.key, value_base64=value)]
     operation = AppendRecords(name, records, query.expect)
     slot = receipts.slot_of(exchange)
@@ -175,10 +176,9 @@ async def _next_page(stream: AsyncStream, last: Page) -> Page:
     """Wait for records at `last.start`. The page may be empty. Idle readers of a cluster share one standing request."""
     if last.start == last.end:
         notice = _Notice()
-        if not stream.backend.notify_of_record(stream.name, last.start, last.stream_id, notice):
-            return await stream.fetch(last.start, stream_id=last.stream_id, wait=WAIT_S)
-        await notice.arrived.wait()
-    return await stream.fetch(last.start, stream_id=last.stream_id)
+        if stream.backend.notify_of_record(stream.name, last.start, last.stream_id, notice):
+            await notice.arrived.wait()
+    return await stream.fetch(last.start, stream_id=last.stream_id, wait=WAIT_S)
 
 
 _PATH: Final = "/v1/streams/{name:path}"

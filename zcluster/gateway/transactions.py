@@ -175,7 +175,7 @@ def _encode(slot: ReceiptSlot, succeeded: bool, predicted: list[Result] | None) 
     if predicted is None:
         return slot.encode(None)
     receipt = slot.encode(Applied(succeeded, predicted))
-    bytes_max = slot.kv.backend.settings.value_bytes_max
+    bytes_max = slot.kv.backend.current_settings().value_bytes_max
     if len(receipt) > bytes_max:
         raise TooLarge(f"with an Idempotency-Key, the results may have at most {bytes_max:,} bytes; read less")
     return receipt

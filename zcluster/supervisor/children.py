@@ -120,8 +120,6 @@ class Child:
     def forget_failure(self) -> None:
         """Allow an immediate start, whatever ended the process."""
         self.failure = self.restart_at = None
-        if self.kind == GATEWAY:
-            self.report = None
         self.disk_full = False
 
 

@@ -9,7 +9,6 @@ import pytest
 import zcluster
 from tests.e2e.gateway.calling import EVERYTHING, free_port, new_caller
 from zcluster.admin.deploy import deploy
-from zcluster.admin.gateway import wait_gateway
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "node"
 
@@ -19,7 +18,6 @@ def cluster():
     with zcluster.LocalCluster(nodes=1, workers=1, gateway=free_port()) as cluster:
         deploy(cluster, "deployed", directory=Path(__file__).parent)
         deploy(cluster, "shop", directory=EXAMPLE)
-        wait_gateway(cluster.control)
         yield cluster
 
 

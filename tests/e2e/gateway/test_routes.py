@@ -23,6 +23,15 @@ from zcluster.gateway import tokens
 pytestmark = [pytest.mark.slow, needs_gateway]
 ROOT = Path(__file__).parents[3]
 RECORDS = "application/vnd.zcluster.records+json"
+SCHEMATHESIS_SETTINGS = """
+[[operations]]
+include-operation-id = "get_job"
+parameters = { wait = 0.01 }
+
+[[operations]]
+include-operation-id = "call"
+parameters = { name = "Tools", method = "odd_values" }
+"""
 
 
 # -- keys -------------------------------------------------------------------------------------------------------------
@@ -377,6 +386,8 @@ def test_no_token_reaches_what_programs_unpickle_or_import(call):
 def test_bad_input_is_refused_and_changes_nothing(call, client, port):
     for status, *request in (
         (400, "PUT", "/kv/bad%FF", b""),
+        (400, "PUT", "/kv/bad%fo", b""),
+        (400, "GET", "/kv?prefix=100%"),
         (400, "PUT", "/kv/bad?ttl=nan", b""),
         (400, "PUT", "/kv/bad?tll=5", b""),
         (400, "PUT", "/kv/bad?ttl=5&ttl=6", b""),
@@ -394,7 +405,8 @@ def test_bad_input_is_refused_and_changes_nothing(call, client, port):
     ):
         assert call(*request).problem[0] == status, request[:2]
     head = b"PUT /v1/kv/bad HTTP/1.1\r\nauthorization: Bearer %b\r\n" % call.token.encode()
-    assert exchange_bytes(port, head + b"x: " + b"y" * 66_000).startswith(b"HTTP/1.1 431")
+    for end in (b"", b"\r\n\r\n"):
+        assert exchange_bytes(port, head + b"x: " + b"y" * 66_000 + end).startswith(b"HTTP/1.1 431")
     assert exchange_bytes(port, head + b"transfer-encoding: chunked\r\n\r\n1\r\nx\r\nzz").startswith(b"HTTP/1.1 400")
     assert client.kv.list("bad") == {}
     assert client.jobs.list(function="bad") == []
@@ -425,3 +437,28 @@ def test_the_curl_lines_of_the_manual(cluster, client, port):
     for expected in ("}red{", '"value":"2 teas"', '"result":"Welcome, ada"', "[1,1,0,0,0]", '"succeeded":true'):
         assert expected in output
     assert [record.value for record in client.stream("orders").read()] == [b"2 teas", b"1 cake"]
+
+
+def test_schemathesis_finds_no_answer_that_the_document_lacks(client, port, tmp_path):
+    pytest.importorskip("schemathesis")
+    caller = new_caller(client, port, write=["kv/", "streams/*", "jobs/*", "services/Tools"])
+    checks = (
+        "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,ignored_auth"
+    )
+    (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS_SETTINGS)
+    command = [sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run"]
+    command += [f"http://127.0.0.1:{port}/openapi.json", "--header", f"Authorization: Bearer {caller.token}"]
+    command += [
+        "--checks",
+        checks,
+        "--phases",
+        "fuzzing",
+        "--max-examples",
+        "10",
+        "--no-shrink",
+        "--generation-deterministic",
+    ]
+    command += ["--suppress-health-check", "all", "--exclude-path", "/v1/watch"]  # its answer never ends
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Tested: 13" in done.stdout, done.stdout
