@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from benchmarks import adapters, chart, failover, jobs, map_reduce, store, streams, tasks
+from benchmarks import adapters, chart, failover, gateway, jobs, map_reduce, store, streams, tasks
 from benchmarks.isolation import ROOT, uninterrupted
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
 from benchmarks.scorecard import (
@@ -79,6 +79,7 @@ TABLES = {
     "pipelines": Table(["pipelines"], OURS | {"Dask": "Dask"}),
     "map_reduce": Table(["map_reduce"], MAP_REDUCE | {map_reduce.DASK: "Dask's bags"}),
     "services": Table(["services"], OURS | {"Ray": "Ray and Ray Serve"}),
+    "gateway": Table(["gateway"], OURS | {gateway.ETCD_JSON: "etcd", gateway.RAY_PROXY: "Ray Serve"}),
     "jobs": Table(
         ["jobs"],
         NODES | {jobs.HUEY: "huey", jobs.CELERY: "Celery", jobs.ARQ: "arq", REDIS: "Redis"},

@@ -14,7 +14,7 @@ import msgspec
 
 SCENARIOS = (
     *("store", "streams", "jobs", "tasks", "map_reduce", "startup", "failover"),
-    *("coordination", "costs", "recovery", "backup", "pipelines", "services", "adapters"),
+    *("coordination", "costs", "recovery", "backup", "pipelines", "services", "gateway", "adapters"),
 )
 """The modules that have `EXPERIMENTS`."""
 OWN, ONE_NODE, PAXOS = "zcluster", "zcluster-1", "zcluster-paxos"

@@ -19,6 +19,10 @@ def missing(systems: Collection[str]) -> list[str]:
         packages.append("redis-server")
     if "JetStream" in systems and not shutil.which(nats.PROGRAM):
         packages.append("nats-server")
+    if "etcd-json" in systems and not shutil.which("etcd") and "etcd-server" not in packages:
+        packages.append("etcd-server")
+    if {"etcd-json", "Ray-proxy"}.intersection(systems) and not shutil.which("wrk"):
+        packages.append("wrk")
     return packages
 
 
