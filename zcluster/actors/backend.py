@@ -55,6 +55,7 @@ class ActorFuture(TaskFuture[T]):
         return next(self._items())
 
     def __aiter__(self) -> AsyncFor[Any]:
+        """Return an iterator that closes the generator if the iterator is closed or a wait for an item is cancelled."""
         return AsyncFor(self.__anext__, partial(self._stop_items, Items.abandon))
 
     async def __anext__(self) -> Any:

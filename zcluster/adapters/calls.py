@@ -191,6 +191,8 @@ def load_call(call: bytes, values: Sequence[Any]) -> Callable[[], Any]:
 def dump_result(value: Any) -> bytes:
     """Return the outcome of a call that has returned `value`.
 
+    It encodes the result of a Ray actor's method, or a future's result that becomes the input of another call.
+
     Raises:
         Unpicklable: A value cannot be pickled or unpickled.
     """

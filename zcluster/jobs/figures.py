@@ -25,7 +25,10 @@ class Figures:
         self._tallies: defaultdict[str, _Tally] = defaultdict(_Tally)
 
     def count(self, old: JobRecord, new: JobRecord) -> None:
-        """Count a change of a job's state."""
+        """Count a change of a job's state. `Backlog.put` calls this unless the new state is "running".
+
+        So the wait before a job's first run is counted only when that run ends.
+        """
         tally = self._tallies[new.function]
         if new.ended:
             tally.ended[new.state] += 1
@@ -39,7 +42,10 @@ class Figures:
             tally.retried += 1
 
     def adopt(self, stored: Mapping[str, FunctionFigures]) -> None:
-        """Go on from the figures of another job runner, so that a deploy does not reset them."""
+        """Replace the figures with those of another job runner, so that a deploy does not reset them.
+
+        The scheduler calls this whenever it sees a new summary of the queue that it did not write itself.
+        """
         self._tallies.clear()
         for function, figures in stored.items():
             tally = self._tallies[function]
@@ -49,7 +55,10 @@ class Figures:
                 tally.waits.counts, tally.waits.sum = list(figures.wait_counts), figures.wait_sum
 
     def retain(self, *functions: Container[str]) -> None:
-        """Forget the functions that are in none of these."""
+        """Forget the functions that are in none of these containers.
+
+        Before it builds a summary, the scheduler passes the functions that have jobs and those of each job runner.
+        """
         for name in [name for name in self._tallies if not any(name in names for names in functions)]:
             del self._tallies[name]
 

@@ -121,7 +121,7 @@ def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
 
 
 def dump_state(state: object, what: str) -> bytes:
-    """Pickle a state without its class.
+    """Pickle a state without its class, for a snapshot or to check that the state survives pickling.
 
     Raises:
         Unpicklable: A value cannot be pickled or unpickled. Also raised if it would not come back as it is.

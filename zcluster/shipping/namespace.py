@@ -230,6 +230,11 @@ class Namespace:
         self._setup.apply(edited)
 
     def _settle_setup(self) -> None:
+        """Apply the pending state of imported modules, unless an import, a binding or the set-up is under way.
+
+        The binder calls this after each global that it binds. It cannot hold `_setup.settle` itself, because `_setup`
+        is created after the binder and replaced by `_reimport`.
+        """
         self._setup.settle()
 
     def _run_initializer(self, definition: UnpackedDefinition) -> None:

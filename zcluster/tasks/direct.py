@@ -73,7 +73,10 @@ class Answers:
         return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, p.Result(number, status, payload)))
 
     def tell(self, client: int, message: bytes) -> bool:
-        """Send another kind of message. Return False if it was not sent."""
+        """Send a packed message about a loaned runner: a worker's LOAN offer, or a runner's REGISTER request.
+
+        Return False if it was not sent.
+        """
         return self._sender.send(f"{self._names}{client:x}", message)
 
     def close(self) -> None:

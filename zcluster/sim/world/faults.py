@@ -546,6 +546,7 @@ class Faults:
         self._operator.visit(draw)
 
     def _replace(self, fault: Fault, draw: Random) -> None:
+        """Crash a voter and wipe its disk, then have the operator replace it with a new replica."""
         self._operator.replace(draw)
 
     def _some_change(self, draw: Random) -> None:

@@ -542,6 +542,8 @@ def connect_fork_server(program: Definition) -> socket.socket | None:
 def own(spec: ClusterSpec) -> Iterator[socket.socket]:
     """Start a zygote that serves only the caller, and end it with its runners afterwards.
 
+    A job runner uses it to start one of its own processes (`jobs.processes`) if the program has no fork server.
+
     Raises:
         OSError: A system call failed.
     """
