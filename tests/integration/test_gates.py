@@ -25,7 +25,10 @@ from tests.quick import CHOSEN
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
-EXTRAS = ("asgiref", "distributed", "django", "google", "grpc", "httptools", "joblib", "nats", "ray", "starlette")
+EXTRAS = (
+    *("asgiref", "distributed", "django", "google", "grpc", "httptools", "joblib", "nats", "ray"),
+    *("sqlalchemy", "starlette"),
+)
 
 
 def run_check(script: Path, root: Path) -> tuple[int, str]:

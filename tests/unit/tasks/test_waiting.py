@@ -31,7 +31,13 @@ class FakeLink:
         self.forks = liveness.forks
         self.begun = begun
         self.claims = self.looks = 0
-        self.channel = SimpleNamespace(lock=threading.RLock(), wait=self._wait, kick=lambda recheck: None)
+        self.channel = SimpleNamespace(
+            lock=threading.RLock(),
+            wait=self._wait,
+            kick=lambda recheck: None,
+            is_entered=bool,
+            postpones=lambda *call: False,
+        )
         link: Any = self
         self.future: ClusterFuture[int] = ClusterFuture(link, *Program.current().prepare_call(pow, (2, 3), {}), 0)
 
