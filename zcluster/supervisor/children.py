@@ -193,7 +193,12 @@ class Fleet:
             del self.children[child.name]
 
     def start_candidate(self, deployment: Deployment, now: int) -> Child:
-        """Start a job runner that is not deployed yet, and so is not restarted. Raises: Error, OSError."""
+        """Start a job runner that is not deployed yet, and so is not restarted.
+
+        Raises:
+            Error: The job runner cannot be started.
+            OSError: A system call failed.
+        """
         child = Child(deployment.name, JOBS, None, deployment)
         self.start(child, now)
         self._add(child)
@@ -237,7 +242,11 @@ class Fleet:
         return child.kind == "worker" and int(child.name.rpartition(".w")[2]) > self.spec.settings.workers
 
     def resolve(self, targets: Iterable[str]) -> list[Child]:
-        """The children that names stand for: a node's name for all of the node. Raises: InvalidInput."""
+        """The children that names stand for: a node's name for all of the node.
+
+        Raises:
+            InvalidInput: The input is invalid.
+        """
         found: dict[str, Child] = {}
         for target in targets:
             if target not in self.children:
@@ -306,7 +315,11 @@ class Fleet:
         return system.log_path(self.spec.path, child.name)
 
     def start(self, child: Child, now: int) -> None:
-        """Fill an empty slot. Raises: OSError (no processes or memory left)."""
+        """Fill an empty slot.
+
+        Raises:
+            OSError: No processes or memory left.
+        """
         assert child.process is None
         log = self.log_path(child)
         run_files.rotate_log(log)
@@ -384,7 +397,7 @@ class Fleet:
             system.kill_pid(pid)
 
     def collect(self, child: Child, now: int) -> str:
-        """After the process has exited: empty the slot and decide what follows. Returns: how it died."""
+        """Reap a child that has exited, and schedule its restart. Return a description of how it ended."""
         assert child.process is not None
         evidence = self.memory.remove(child.process.pid, now)
         code = child.process.reap()
@@ -410,23 +423,35 @@ class Fleet:
         elif child.report is not None and child.report.error:
             delay = IMPORT_AGAIN_MS
         elif child.kind == "replica" and (failure := memory_failure(code, self._last_words(child), evidence)):
-            child.failure, child.restart_at = failure, None
+            child.failure = failure
+            child.restart_at = None
             child.exit_text = f"out of memory ({child.exit_text})"
             return child.exit_text
         else:
-            error_text = self.error_text(child.name)
-            child.disk_full = is_disk_full(child.kind, code, error_text)
-            quick = now - child.started < QUICK_DEATH_MS * MS
-            full = child.kind == "replica" and child.disk_full
-            if full or gives_up(child.kind, code, error_text):
-                child.failure = error_text or unwritten_reason(code)
-                misled = full and quick and has_room(self._place(child))
-                child.restart_at = now + (FULL_AGAIN_MS if misled else ROOM_MS) * MS if full else None
-                return child.exit_text
-            delay = delay_ms(child.kind, child.quick_deaths if quick else 0)
-            child.quick_deaths = child.quick_deaths + 1 if quick else 1
+            self._schedule_after_crash(child, code, now)
+            return child.exit_text
         child.restart_at = now + delay * MS
         return child.exit_text
+
+    def _schedule_after_crash(self, child: Child, code: int | None, now: int) -> None:
+        """Restart a crashed child after a back-off. Record a failure instead if it would only crash again."""
+        error_text = self.error_text(child.name)
+        child.disk_full = is_disk_full(child.kind, code, error_text)
+        died_quickly = now - child.started < QUICK_DEATH_MS * MS
+        if child.kind == "replica" and child.disk_full:
+            child.failure = error_text or unwritten_reason(code)
+            if died_quickly and has_room(self._place(child)):  # the free space is misleading, so wait longer
+                child.restart_at = now + FULL_AGAIN_MS * MS
+            else:
+                child.restart_at = now + ROOM_MS * MS
+        elif gives_up(child.kind, code, error_text):
+            child.failure = error_text or unwritten_reason(code)
+            child.restart_at = None
+        else:
+            if not died_quickly:
+                child.quick_deaths = 0
+            child.restart_at = now + delay_ms(child.kind, child.quick_deaths) * MS
+            child.quick_deaths += 1
 
     def _renew_router(self, now: int) -> None:
         """Replace an adopted router that runs on another Python than this supervisor, and so refuses its workers."""
@@ -559,13 +584,16 @@ class Fleet:
 
     def describe_job_runner(self, child: Child) -> dict[str, Any]:
         """Describe a job runner for the `status` verb. One that is not deployed is retiring, or is a candidate."""
-        process, deployment = self.describe(child), child.deployment
+        process = self.describe(child)
+        deployment = child.deployment
         current = deployments.read_report(self.spec.path, child.name)
         report = current or child.report
         if child.process is not None and current is not None and not current.error:
             state = "running" if deployment in self.deployments else "retiring"
+        elif report is not None and report.error:
+            state = "failed"
         else:
-            state = "failed" if report is not None and report.error else "starting"
+            state = "starting"
         declared = deployment.declared if deployment and state in ("failed", "starting") else current or Declared()
         return {
             **{field: process[field] for field in ("name", "pid", "paused", "restarts", "quick_deaths", "exit")},
@@ -612,19 +640,27 @@ class Fleet:
         }
 
     def describe(self, child: Child) -> dict[str, Any]:
-        """One process, for the `status` verb."""
+        """Describe one process for the reply to a `status` request."""
         process = child.process
         stat = process.stat() if process is not None else None
         down = self.desired.down.get(child.node or "")
         waits_for_room = child.disk_full and self._is_desired(child)
-        failure = (
-            child.failure if waits_for_room or not child.disk_full else None
-        )  # a full disk is not all it waits for
+        failure = child.failure
+        if child.disk_full and not waits_for_room:  # it would stay down even with room on the disk
+            failure = None
+        if stat:
+            state = "up"
+        elif failure:
+            state = "failed"
+        elif down:
+            state = "down"
+        else:
+            state = "restarting"
         return {
             "name": child.name,
             "kind": child.kind,
             "node": child.node,
-            "state": "up" if stat else "failed" if failure else "down" if down else "restarting",
+            "state": state,
             "pid": process.pid if process is not None and stat else None,
             "started_ms": process.identity.started_ms if process is not None and stat else None,
             "version": process.identity.version if process is not None and stat else None,
