@@ -70,10 +70,12 @@ class Journal:
         final_error: an exception that a retry would only repeat.
         failed_children: name -> queue and id, for each child whose failure this run has raised.
         has_received: this run has called `receive`.
+        may_rerun: False once a job with `rerun=False` has begun. A fault must then not start it again.
     """
 
     has_data = False
     has_received = False
+    may_rerun = True
     ending: Suspend | Replaced | None = None
     final_error: Exception | None = None
 
@@ -193,6 +195,7 @@ class Journal:
 
     def begin_once(self) -> bool:
         """Note that the job's function is about to be called. Return False if it has been called before."""
+        self.may_rerun = False
         return self.get(self.data.begun) is None and self.commit(step_write(self.data.begun, "begun", b""))
 
     def start_claim(self) -> bool:

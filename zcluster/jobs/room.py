@@ -77,13 +77,18 @@ class _Ended(NamedTuple):
     record: JobRecord
 
 
+def is_store_full(refusal: LimitReached) -> bool:
+    """Return whether a write was refused by the quota, and not by another limit."""
+    return str(refusal).startswith("the store is full")
+
+
 def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
     """Repeat a write that the store has refused, deleting the oldest done and cancelled jobs until it fits.
 
     Raises:
         LimitReached: That is not enough. The message names `jobs purge` if failed jobs take room.
     """
-    if not str(refusal).startswith("the store is full"):
+    if not is_store_full(refusal):
         raise refusal
     history, failed = yield from _SURVEYS.run()
     count = math.ceil(len(history) * SHARE)

@@ -33,7 +33,7 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
-from zcluster.jobs import children, messages, records
+from zcluster.jobs import children, messages, records, room
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
 from zcluster.jobs.options import Duration, checked_duration, checked_name, checked_time
@@ -309,6 +309,9 @@ class Run:
 
         Raises:
             Conflict: A comparison fails.
+            LimitReached: A limit refuses the transaction. If that is the quota, the job runs again instead, unless it
+                has `rerun=False`.
+            Timeout, NoQuorum, Unknown: The store has not answered, and the job has `rerun=False`.
         """
         journal = self._journal
         stored, transaction = self._begin(name, "transaction"), journal.transaction()
@@ -330,8 +333,13 @@ class Run:
             if transaction.commit(TRANSACTION_TIMEOUT_S):
                 return
         except (Timeout, NoQuorum, Unknown):
+            if not journal.may_rerun:
+                raise
             journal.end(Suspend())  # the next claim fences this transaction, and that run finds out its fate
-        except LimitReached as error:  # a transaction can be sent only once, so the next run builds it again
+        except LimitReached as error:
+            if not journal.may_rerun or not room.is_store_full(error):
+                raise
+            # A transaction can be sent only once, so the next run builds it again.
             LOGGER.warning("a job is waiting for the store: %s", error)
             time.sleep(FULL_STORE_PAUSE_S)
             journal.end(Suspend())

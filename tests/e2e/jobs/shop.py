@@ -301,3 +301,17 @@ def hoard(size_bytes: int, place: Path) -> None:
     note(place, "hoard")
     with zcluster.current_job().transaction("put") as step:
         step.put("hoard", bytes(size_bytes))
+
+
+@zcluster.job(rerun=False)
+def hoard_once(size_bytes: int, place: Path) -> None:
+    note(place, "hoard once")
+    with zcluster.current_job().transaction("put") as step:
+        step.put("hoard", bytes(size_bytes))
+
+
+@zcluster.job
+def open_session(place: Path) -> None:
+    note(place, "session")
+    with zcluster.current_job().transaction("put") as step:
+        step.put("session", b"", ttl=600)

@@ -297,6 +297,17 @@ def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones(tmp_path: Path) 
         assert [job.result(WAIT_S) for job in enqueued] == list(range(len(enqueued)))
 
 
+def test_a_refused_transaction_fails_its_job_and_names_the_limit(tmp_path: Path) -> None:
+    cluster = zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20, ttl_keys_max=1)
+    with cluster, cluster.connect() as client, client.jobs.run(shop.hoard_once, shop.open_session):
+        client.kv.put("filler", bytes(600_000), ttl=600)
+        with pytest.raises(zcluster.JobFailed, match="the store is full"):
+            client.jobs.enqueue(shop.hoard_once, 600_000, tmp_path).result(WAIT_S)
+        with pytest.raises(zcluster.JobFailed, match="config set ttl_keys_max"):
+            client.jobs.enqueue(shop.open_session, tmp_path).result(WAIT_S)
+    assert notes(tmp_path) == ["hoard once", "session"]
+
+
 def kill_task_runner(directory: Path, worker: ProcessHandle) -> None:
     record = read_record(directory / "run", worker.name, worker.pid)
     if record is not None:
