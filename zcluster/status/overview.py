@@ -113,10 +113,25 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
 
 
 def services(client: Client, timeout: float) -> list[ServiceInfo]:
-    """Describe each service whose job runner lives."""
-    from zcluster.services.overview import describe_services
+    """Describe each service whose job runner lives.
 
-    return describe_services(client.kv, timeout)
+    A restored store has the records of the original cluster's services until their leases end. Those are left out:
+    their modules are inactive here, and their replicas are not actors of this cluster.
+    """
+    from zcluster.services.overview import describe_services
+    from zcluster.system.deployments import read_inactive
+
+    infos = describe_services(client.kv, timeout)
+    inactive = {deployment.module for deployment in read_inactive(client.spec.path)}
+    if not inactive:
+        return infos
+    own_pids = {actor.pid for actor in actors(client.spec.path)}
+    living = []
+    for info in infos:
+        is_restored = info.module in inactive and bool(info.pids) and own_pids.isdisjoint(info.pids)
+        if not is_restored:
+            living.append(info)
+    return living
 
 
 def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
