@@ -10,7 +10,8 @@ restarts that are due, and the same command does them.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from zcluster import config
@@ -22,11 +23,13 @@ from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
 from zcluster.machines.kv.limits import LIMITS_SINCE
 from zcluster.status.records import Status
-from zcluster.system import guests
+from zcluster.system import guests, run_files
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
 
 CHANGES_SETTINGS: Final = "changes_settings"
 """The field by which a supervisor's status shows that it knows the request `configure`."""
+RESTART_LOCK: Final = "settings.lock"
+"""The file in run/ that a command locks while it changes a setting by restarts."""
 STOP_S: Final = 10.0
 WAIT_S: Final = 30.0
 LOOK_S: Final = 0.02
@@ -78,17 +81,47 @@ def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progres
             directory.refuse_differences(spec, {setting: (previous, value)}, running=True)
         return Change(previous, "at_once")
 
-    _check_ready(cluster, setting)
-    cluster.control.take_over_from_older_release(CHANGES_SETTINGS)
-    balance_paths = directory.balance_paths(spec, value) if setting == "balance" else None
-    cluster.control.call("configure", setting=setting, value=value, balance_paths=balance_paths)
     if setting in BY_RESTART:
-        restarted = _restart_due(cluster, setting, progress)
-        if setting in GATEWAY_SETTINGS:
-            start_gateway(cluster.control)
+        with _restarting_alone(cluster):
+            _store(cluster, setting, value)
+            restarted = _restart_due(cluster, setting, progress)
+            if setting in GATEWAY_SETTINGS:
+                start_gateway(cluster.control)
         return Change(previous, "restart", restarted)
+    _store(cluster, setting, value)
     _wait_in_force(cluster, setting, value)
     return Change(previous, "at_once")
+
+
+@contextmanager
+def _restarting_alone(cluster: Cluster) -> Iterator[None]:
+    """Keep other changes from restarting processes, since two nodes might then be down together.
+
+    Raises:
+        Conflict: Another command is changing a setting by restarts.
+        InvalidInput: The lock file cannot be written.
+    """
+    path = cluster.directory / "run" / RESTART_LOCK
+    try:
+        held = run_files.lock(path)
+    except Conflict:
+        raise Conflict(
+            "nothing was changed, because another `config set` is restarting processes; try again when it has ended"
+        ) from None
+    except OSError as error:
+        raise run_files.unwritable(path, error) from None
+    try:
+        yield
+    finally:
+        run_files.unlock(held)
+
+
+def _store(cluster: Cluster, setting: str, value: Any) -> None:
+    """Have the supervisor write the new value, if the cluster is ready for the change."""
+    _check_ready(cluster, setting)
+    cluster.control.take_over_from_older_release(CHANGES_SETTINGS)
+    balance_paths = directory.balance_paths(cluster.spec, value) if setting == "balance" else None
+    cluster.control.call("configure", setting=setting, value=value, balance_paths=balance_paths)
 
 
 def _check_ready(cluster: Cluster, setting: str) -> None:

@@ -157,6 +157,20 @@ def test_replicas_agree_about_limits_through_kills_replays_and_interruptions(sta
     assert cluster.status()["due_restarts"] == []
 
 
+def test_a_change_by_restarts_is_refused_during_another(start) -> None:
+    cluster = start()
+    refusals = []
+
+    def change_another(name: str, seconds: float | None) -> None:
+        refusals.append(config_set("checkpoint_seconds", 77, code=6).stdout)
+
+    admin_settings.change_setting(cluster, "durability", "none", change_another)
+    assert "another `config set` is restarting" in refusals[0]
+    assert load_spec(cluster.directory).settings.checkpoint_seconds != 77
+    assert changed("checkpoint_seconds", 77)["restarted"] == ["n1"]
+    assert "less than one byte" in config_set("quota_bytes", "0.0001K", code=2).stdout
+
+
 def test_a_value_that_the_cluster_does_not_have_is_named_with_its_origin(start, monkeypatch) -> None:
     start()
     Path("zcluster.toml").write_text('nodes = 1\nleases_max = 500\nengine = "paxos"\n')

@@ -61,7 +61,12 @@ def parse_size(text: str) -> int:
     match = re.fullmatch(rf"(\d{{1,18}}) ?B?|({_NUMBER}) ?([KMGT])(?:I?B|I)?", text.strip().upper())
     if match is None:
         raise ValueError(f"{reprlib.repr(text)} is not a size; examples: 65536, 512M or 2G")
-    return int(match[1]) if match[1] else int(float(match[2]) * (1 << 10 * " KMGT".index(match[3])))
+    if match[1]:
+        return int(match[1])
+    size_bytes = float(match[2]) * (1 << 10 * " KMGT".index(match[3]))
+    if 0 < size_bytes < 1:  # it would become 0, which often means "automatic" or "no limit"
+        raise ValueError(f"{reprlib.repr(text)} is less than one byte; examples: 65536, 512M or 2G")
+    return int(size_bytes)
 
 
 class Duration(_FloatType):
