@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 from pathlib import Path
 
@@ -72,7 +73,9 @@ def changed(name: str, value: object) -> dict:
 
 
 def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(start, tmp_path: Path) -> None:
-    walked = [*AT_ONCE, *BY_RESTART, *BY_SCALING, *WHILE_STOPPED, *REFUSED]
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        gateway = {"gateway_host": "localhost", "gateway": probe.getsockname()[1]}
+    walked = [*AT_ONCE, *BY_RESTART, *gateway, *BY_SCALING, *WHILE_STOPPED, *REFUSED]
     assert sorted(walked) == sorted(Settings.__struct_fields__)
     while_stopped = {**WHILE_STOPPED, "group": str(tmp_path.stat().st_gid)}
     cluster = start(workers=1, engine="paxos")
@@ -95,6 +98,9 @@ def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(sta
             assert changed(name, value)["restarted"] == restarted
         assert cluster.status()["nodes"][0]["durability"] == "interval:10ms"
         assert client.submit(abs, -1).result() == 1
+        for name, value in gateway.items():
+            assert changed(name, value)["applied"] == "restart"
+        socket.create_connection(("localhost", gateway["gateway"])).close()
         for name, value in BY_SCALING.items():
             assert changed(name, value)["applied"] == "scale"
     for name, value in REFUSED.items():
@@ -110,7 +116,7 @@ def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(sta
     up("default", {})
     restarted_values = {name: value for name, (value, _) in BY_RESTART.items()}
     expected = AT_ONCE | restarted_values | BY_SCALING | while_stopped | {"engine": "paxos", "accept_quorum": 0}
-    assert json.loads(in_process("config", "get", "--json").stdout)["settings"] == expected
+    assert json.loads(in_process("config", "get", "--json").stdout)["settings"] == expected | gateway
     with cluster.connect() as client:
         assert client.kv.list("") == {"kept": b"value", "k" * 5000: large}
         assert [record.value for record in client.stream("s").read()] == [b"record", large]
