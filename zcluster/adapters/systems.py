@@ -194,6 +194,7 @@ class ClusterSystem(System):
 
 
 def _outdated(spec: ClusterSpec, version: int) -> str:
+    """Ask which nodes are too old for a cluster version. Return their names and the fix, for an error message."""
     from zcluster.system.ask import outdated
 
     return outdated(spec, version)

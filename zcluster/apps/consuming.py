@@ -150,7 +150,7 @@ class MemberLoop:
         if liveness.forks != self._forks:
             exit_fork()
         batch._may_reopen = False
-        batch._loop = None
+        batch._loop = None  # a loop over the batch that the function left early must not hold up the commit
         return not (batch._delivery.committed or batch._delivery.error is not None or interrupt.requested)
 
     @contextmanager

@@ -138,7 +138,7 @@ class Contender(Holder):
         lease, self.claim = self.lease, None
         super()._forget()
         if lease is not None:
-            lease.give_up()  # others refer to it
+            lease.give_up()  # mark it as ended for those that still refer to it; this calls no `on_lost` callback
 
     def _take(self, lease: SimulatedLease) -> None:
         pipeline = Pipeline()

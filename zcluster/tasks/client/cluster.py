@@ -180,6 +180,7 @@ class ClusterTaskBackend:
 
     @shielded
     def scatter(self, value: object) -> Any:
+        """Pickle a value and return its handle. Nothing is sent until a task refers to the handle."""
         return self._program.scatter(value)
 
     @shielded

@@ -213,7 +213,12 @@ class Runners:
                 self.leaving[runner] = min(kill_at, time.monotonic_ns() + LEAVE_NS)
 
     def dismiss(self, runner: RunnerProcess, *, wait: bool = False, join_threads: bool = False) -> None:
-        """Ask a runner to exit. `wait`: its clean-up has no time limit while its program is connected."""
+        """Ask a runner to exit.
+
+        Args:
+            wait: its clean-up has no time limit while its program is connected.
+            join_threads: it first waits for the threads and also the processes that its tasks have started.
+        """
         self._unused.pop(runner, None)
         self.active.pop(runner.program.key, None)
         unlimited = wait and runner.program.key in self._inbox.definitions
