@@ -33,7 +33,7 @@ ETCD_JSON = "etcd-json"
 RAY_PROXY = "Ray-proxy"
 CONNECTIONS = 64
 IDLE_STREAMS = 1_000
-HEARTBEAT_S = 15
+HEARTBEAT_S = 20
 VALUE = "v" * 100
 
 PUTS = f"puts per second by {CONNECTIONS} connections"

@@ -7,6 +7,7 @@ reader that stalls holds one chunk here, and whatever its source has fetched ahe
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final
@@ -18,8 +19,8 @@ from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.exchange import EVENTS, Exchange
 from zcluster.gateway.problems import Problem, problem_of
 
-HEARTBEAT_S: Final = 15.0
-"""An idle source yields after this time, so that proxies keep the connection and a dead reader is noticed."""
+HEARTBEAT_S: Final = 20.0
+"""An idle source yields at this interval, so that proxies keep the connection and a dead reader is noticed."""
 HEARTBEAT: Final = b":\n\n"
 CHUNK_BYTES: Final = 256 << 10
 FAREWELL_S: Final = 1.0
@@ -30,6 +31,11 @@ _HEADERS: Final = (
     (b"x-content-type-options", b"nosniff"),
     (b"x-accel-buffering", b"no"),  # nginx would hold events back
 )
+
+
+def next_heartbeat() -> float:
+    """Return the monotonic time of the next heartbeat. All idle sources share it, so the process wakes only once."""
+    return (time.monotonic() // HEARTBEAT_S + 1) * HEARTBEAT_S
 
 
 def event(data: Any, *, event_id: int | str | None = None, name: str | None = None) -> bytes:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
+import time
 from collections.abc import AsyncGenerator
 from typing import Annotated, Any, Final, Literal
 
@@ -18,7 +18,7 @@ from zcluster.coordination.steps import CALL_S
 from zcluster.errors import Compacted, Timeout
 from zcluster.gateway import receipts, transactions
 from zcluster.gateway.admission import forbidden
-from zcluster.gateway.events import CHUNK_BYTES, HEARTBEAT_S, event, position, send_events
+from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.operations import Comparison, Condition, Delete, Natural, Operation, Put, Ttl, require_right
 from zcluster.gateway.problems import Problem, invalid
@@ -282,21 +282,20 @@ async def _changes(kv: AsyncKV, rights: Rights, prefix: str, since: int | None, 
         change = await _next(changes, 0)
         yield events.position(since)
         chunk = bytearray()
-        clock = asyncio.get_running_loop().time
-        heartbeat_at = clock() + HEARTBEAT_S
+        heartbeat_at = next_heartbeat()
         while True:
             if change is None:
-                change = await _next(changes, max(0, heartbeat_at - clock()))
+                change = await _next(changes, max(0, heartbeat_at - time.monotonic()))
             if change is not None:
                 following = await _next(changes, 0)
                 chunk += events.encode(change, following)
                 change = following
-            if change is None and not chunk and clock() >= heartbeat_at:
+            if change is None and not chunk and time.monotonic() >= heartbeat_at:
                 chunk += events.position(changes.revision)
             if len(chunk) >= CHUNK_BYTES or (chunk and change is None):
                 yield bytes(chunk)
                 chunk.clear()
-                heartbeat_at = clock() + HEARTBEAT_S
+                heartbeat_at = next_heartbeat()
 
 
 async def _next(changes: AsyncWatch, timeout: float) -> Change | None:

@@ -17,7 +17,7 @@ from starlette.responses import Response
 from zcluster.coordination.steps import POLL_S, is_outage
 from zcluster.errors import Error
 from zcluster.gateway import receipts, transactions
-from zcluster.gateway.events import CHUNK_BYTES, HEARTBEAT, HEARTBEAT_S, event, position, send_events
+from zcluster.gateway.events import CHUNK_BYTES, HEARTBEAT, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
@@ -146,18 +146,22 @@ async def _follow(stream: AsyncStream, start: int | None, stream_id: int, limit:
             if remaining <= 0:
                 return
         page = page._replace(start=page.start + len(page.records), records=[])
-        heartbeat_at = time.monotonic() + HEARTBEAT_S
+        heartbeat_at = next_heartbeat()
+        notice: _Notice | None = None
         while not page.records:
+            if notice is None:
+                notice = _notice_of_record(stream, page)
+            if not await notice.arrives_by(heartbeat_at):
+                yield HEARTBEAT
+                heartbeat_at = next_heartbeat()
+                continue
+            notice = None
             try:
-                async with asyncio.timeout(heartbeat_at - time.monotonic()):
-                    page = await _next_page(stream, page)
-            except (Error, TimeoutError) as error:
-                if isinstance(error, Error) and not is_outage(error):
+                page = await stream.fetch(page.start, stream_id=page.stream_id, wait=WAIT_S)
+            except Error as error:
+                if not is_outage(error):
                     raise
                 await asyncio.sleep(POLL_S)
-            if not page.records and time.monotonic() >= heartbeat_at:
-                yield HEARTBEAT
-                heartbeat_at = time.monotonic() + HEARTBEAT_S
 
 
 class _Notice:
@@ -171,14 +175,20 @@ class _Notice:
         with suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(self.arrived.set)
 
+    async def arrives_by(self, deadline: float) -> bool:
+        """Wait for the notice. Return False once this monotonic time has passed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(deadline - time.monotonic()):
+                await self.arrived.wait()
+        return time.monotonic() < deadline and self.arrived.is_set()
 
-async def _next_page(stream: AsyncStream, last: Page) -> Page:
-    """Wait for records at `last.start`. The page may be empty. Idle readers of a cluster share one standing request."""
-    if last.start == last.end:
-        notice = _Notice()
-        if stream.backend.notify_of_record(stream.name, last.start, last.stream_id, notice):
-            await notice.arrived.wait()
-    return await stream.fetch(last.start, stream_id=last.stream_id, wait=WAIT_S)
+
+def _notice_of_record(stream: AsyncStream, last: Page) -> _Notice:
+    """Return the notice that a fetch at `last.start` is worth trying. Without standing requests, it always is."""
+    notice = _Notice()
+    if last.start != last.end or not stream.backend.notify_of_record(stream.name, last.start, last.stream_id, notice):
+        notice.arrived.set()
+    return notice
 
 
 _PATH: Final = "/v1/streams/{name:path}"

@@ -49,7 +49,9 @@ class TailRequest(StandingRequest):
     def sent(self, now: Nanoseconds) -> None:
         super().sent(now)
         self.retry_at += self._wait_ms * MS
-        self.body = wire.encode(Fetch(self._tail.name, self._tail.stream_id, self._tail.offset, None, self._wait_ms))
+        # All waits end together, because the leader passes over every waiting reader whenever the wait of one ends.
+        wait_ms = self._wait_ms - now // MS % self._wait_ms
+        self.body = wire.encode(Fetch(self._tail.name, self._tail.stream_id, self._tail.offset, None, wait_ms))
 
     def is_valid_answer(self, answer: Any) -> bool:
         return type(answer) is list

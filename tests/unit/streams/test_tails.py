@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.client.session_driver import Driver
 from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.streams.operations import STANDING_WAIT_MS, WAIT_MS_MAX, Fetched
 from zcluster.streams.tails import Tail, wait_at
 
@@ -35,7 +36,11 @@ def sleep(driver: Driver, count: int = 1) -> list[Sleeper]:
 
 def only_request(driver: Driver, replica: int = 1, wait_ms: int = STANDING_WAIT_MS) -> int:
     ((to, kind, number, body),) = driver.sends()
-    assert (to, kind, wire.decode(body)) == (replica, wire.FETCH, ["orders", 7, 3, None, wait_ms])
+    *tail, asked_ms = wire.decode(body)
+    assert (to, kind, tail) == (replica, wire.FETCH, ["orders", 7, 3, None])
+    (request,) = driver.session.standing.in_flight()
+    assert 0 < asked_ms <= wait_ms
+    assert (request.sent_at // MS + asked_ms) % wait_ms == 0  # all waits end together
     return number
 
 
