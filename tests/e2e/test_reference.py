@@ -106,6 +106,8 @@ tokens add web --read kv/a
 tokens
 tokens list
 tokens remove web
+config set leases_max 500
+config get
 del a
 del --prefix num --dry-run
 del --prefix num
