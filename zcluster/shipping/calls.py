@@ -131,6 +131,7 @@ def run_call(
 
 
 def _call_reloaded(reload: Callable[[], Any], *arguments: Any) -> Any:
+    """Unpickle a fresh copy of the callable and call it, so that the calls of a chunk do not share its data."""
     return reload()(*arguments)
 
 
@@ -219,6 +220,7 @@ def _unpicklable(value: Any, error: BaseException) -> Unpicklable:
 
 
 def _failure(error: BaseException, dump_by_value: DumpByValue) -> bytes:
+    """Encode an exception for the client. This removes the first frame from the exception's own traceback."""
     # The first frame of the traceback is zcluster's and means nothing to the user.
     if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
         error.__traceback__ = error.__traceback__.tb_next

@@ -108,7 +108,7 @@ def with_preparation(blob: bytes, preparation: Callable[[], None]) -> bytes:
 
 
 def prepare_runner(blob: bytes) -> None:
-    """Call the preparation in a program's definition, if it has one."""
+    """Call the function that `with_preparation` has stored, if any. A new runner does this before any task."""
     program: ProgramDescription = pickle.loads(blob)
     if _PREPARATION in program.main_attributes:
         pickle.loads(program.main_attributes[_PREPARATION])()

@@ -95,6 +95,10 @@ class Namespace:
         self._checks_files = not self._program.sends_code
 
     def _enter_program(self) -> None:
+        """Make this process stand in for the program: install the binder, `__main__` and the environment.
+
+        A fork of the program keeps its `__main__`, and a fork of an `unchanging` program also its environment.
+        """
         rebuild.receiver = self._binder
         prepare_child = self._prepare_child
         if self._program.startup.fork_address:
@@ -122,6 +126,7 @@ class Namespace:
 
     # -- the definition cache -----------------------------------------------------------------------------------------
     def learn(self, definition: Definition) -> None:
+        """Cache a definition, except the program's own. The next call then checks for edited modules at once."""
         if definition.blob[:1] != _PROGRAM:
             self._definitions[definition.key] = UnpackedDefinition(definition)
             self._files_checked = 0.0
@@ -173,6 +178,7 @@ class Namespace:
         return outcome
 
     def _load_function(self, function_key: bytes, context_key: bytes) -> Callable[..., Any]:
+        """Enter the context if necessary, and unpickle the function. Cache it unless it carries data."""
         if context_key != self._context_key:
             self._enter_context(self._contexts[context_key])
         definition = self._definitions[function_key]
@@ -218,6 +224,7 @@ class Namespace:
         self._environment, self._environment_key = new, changed.key if changed else b""
 
     def _apply_setup(self, parts: list[UnpackedDefinition]) -> None:
+        """Apply a context's set-up if it has changed. For a new pool, `_reimport` first if unsent files were edited."""
         pools, self._setup_parts = self._setup.pools, parts
         if not parts or not self._setup.read(parts):
             return
@@ -238,6 +245,7 @@ class Namespace:
         self._setup.settle()
 
     def _run_initializer(self, definition: UnpackedDefinition) -> None:
+        """Call the pool's initializer. Its exception is not raised, but kept as text for `run` to report."""
         forks = liveness.forks
         try:
             function, args = (self._inheritance and self._inheritance.initializer) or rebuild.load(definition.data)

@@ -158,6 +158,7 @@ class Separate:
         self._buffers: dict[int, list[pickle.PickleBuffer]] = {}
 
     def pickle_items(self, by_value: DumpByValue) -> None:
+        """Pickle the items one by one, up to `bytes_max`, and set `count`. `dump_parts` calls this first."""
         self._pickles, self._buffers, size = [], {}, 0
         for item in self._items:
             data, buffers = dump_parts(item, by_value, True)
@@ -339,6 +340,7 @@ def load_exception(payload: bytes) -> BaseException:
 
 
 def _join(errors: list[BaseException], links: Links) -> BaseException:
+    """Restore the causes and contexts that `_chain` has recorded, and return the outermost exception."""
     for error, (cause, context, hidden) in zip(errors, links, strict=True):
         error.__cause__ = None if cause is None else errors[cause]
         error.__context__ = None if context is None else errors[context]
@@ -368,6 +370,7 @@ class Loaded(list[bytes]):
 
 
 def depends_on_runner(pickled: bytes) -> bool:
+    """Return whether a pickled result may hold a resource of its runner, judging by the mention of HANDED_OVER."""
     return pickled.find(HANDED_OVER, 0, SEARCHED_BYTES_MAX) >= 0
 
 

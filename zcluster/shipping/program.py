@@ -208,7 +208,7 @@ class Program:
         """Return the definitions that a call of `function` needs at this moment.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The function or the initializer cannot be pickled, or a global keeps changing.
         """
         cached = self._cached.get(id(function))
         if (
@@ -225,6 +225,7 @@ class Program:
 
     @shielded
     def _prepare_locked(self, function: Callable[..., Any], options: Options) -> PreparedCall:
+        """Take the slow path under the lock. Raise if this thread holds the lock already, as a finalizer may."""
         if _lock._is_owned():  # type: ignore[attr-defined]
             raise reentered("submitting a task")
         with _lock:
@@ -241,7 +242,7 @@ class Program:
         """Do `prepare` and then `add_arguments`.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The function, an argument or the initializer cannot be pickled.
         """
         return self.add_arguments(self.prepare(function, options), args, kwargs, files)
 
@@ -297,7 +298,7 @@ class Program:
         """Pickle the result of a future that has no encoded form, for `join_results`.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The result cannot be pickled, or holds a handle from `scatter`.
         """
         try:
             with recording() as references:
@@ -319,7 +320,7 @@ class Program:
         """Return arguments from `add_arguments` with the results of their futures, in order.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: A class that one of the results refers to cannot be pickled.
         """
         try:
             return inputs.join((data, buffers), results, self._variables.dump_by_value, files)
@@ -331,7 +332,7 @@ class Program:
         """Return a `Scattered` handle for a value that is sent only once to each runner.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The value cannot be pickled.
         """
         with _lock:
             try:
@@ -382,6 +383,7 @@ class Program:
 
     # -- the slow path: something is new or has changed ----------------------------------------------------------------
     def _prepare(self, function: Callable[..., Any], options: Options) -> PreparedCall:
+        """Update the environment, the set-up and the globals for a call, and cache it for `prepare` if possible."""
         if forgotten := forget_old_modules():
             for program in _programs:
                 program._forget_modules(forgotten)
@@ -434,7 +436,7 @@ class Program:
         """Return the cached target if the function is unchanged, or else pickle it.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The function, or something that it holds, cannot be pickled.
         """
         cached = self._targets.get(id(function))
         if cached is not None and cached.function() is not function:
@@ -609,6 +611,7 @@ class Program:
         return Definition(self._variables.key(), plain_pickle(program))
 
     def _define_log_code(self) -> None:
+        """Pickle the filters, formatters and hooks of `logging` as a definition that every context includes."""
         with recording() as references:
             code = logs.dump_code(lambda one: self._variables.dump_by_value(one, None, False), self._first_log_number)
         self._variables.wanted.update(references.reads)
@@ -619,7 +622,7 @@ class Program:
         """Pickle the initializer as it is at the first submit.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The initializer or its arguments cannot be pickled.
         """
         if self._fork_address:
             self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, b"")]

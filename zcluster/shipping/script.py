@@ -204,7 +204,7 @@ def may_be_edited(file: str) -> bool:
     """Return whether the file was written since this process started.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file does not exist, or cannot be reached.
     """
     return os.stat(file).st_ctime >= _started()
 

@@ -130,6 +130,10 @@ class Selector:
         return selection
 
     def _select_shared(self, reached: dict[GlobalName, Variable], reach: Reach) -> tuple[Selection, list[Snapshot]]:
+        """Return the selection that all functions of this reach share, and the big data that this call reads.
+
+        The `reached` globals become wanted for good. The selection is replaced if any of its variables has changed.
+        """
         table, reflective = self._variables, reach is Reach.ALL
         table.wanted.update(dict.fromkeys(reached))
         others = [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if name[:2] != "__"] if reflective else []
@@ -179,6 +183,7 @@ class Selector:
         return selection is not None and not selection.lacks(data) and (self._named_are_wanted or not has_inputs)
 
     def _shared_of(self, context: ResolvedContext) -> Selection | None:
+        """Return the current shared selection from which a context was made, or None."""
         return next((one for one in list(self._shared.values()) if context in one.contexts.values()), None)
 
     def forget_shared(self) -> None:

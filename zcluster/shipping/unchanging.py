@@ -38,6 +38,7 @@ class UnchangingProgram(Program):
         self._prepared: dict[tuple[Callable[..., Any], Options], PreparedCall] = {}
 
     def before_fork(self, address: str) -> None:
+        """Note the fork server's address, and mark it so that runners take the forked process as it is."""
         self._fork_address = description.unchanging_address = address
 
     def _describe_program(self) -> Definition:
@@ -49,6 +50,7 @@ class UnchangingProgram(Program):
         return msgspec.structs.replace(definition, blob=blob, name=FORKED + self._fork_address[1:])
 
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
+        """Return a call that names the function by import and needs no other definitions. It is cached for good."""
         prepared = self._prepared.get((function, options))
         if prepared is None:
             blob = pack(Kind.FUNCTION, UNNAMED, plain_pickle(function))
@@ -64,6 +66,7 @@ class UnchangingProgram(Program):
         files: ClientFiles | None = None,
         futures: Futures | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
+        """Pickle the arguments without widening the context. `files` and `futures` are ignored."""
         data, views = payload.dump_parts((args, kwargs) if kwargs else args)
         return (prepared, data, None) if views is None else (prepared, b"", [data, *map(bytes, views)])
 

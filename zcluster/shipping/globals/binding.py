@@ -141,6 +141,7 @@ class Binder:
 
     # -- called while unpickling; `rebuild.Receiver` documents each ---------------------------------------------------
     def need(self, names: Iterable[GlobalName]) -> None:
+        """Bind each of these globals, unless its current definition is bound already or is being bound."""
         for name in names:
             definition = self.current.get(name)
             if definition is not None and self._bound.get(name) != definition.key and name not in self._binding:
@@ -154,6 +155,7 @@ class Binder:
                 self._on_bound()
 
     def need_now(self, name: GlobalName) -> None:
+        """Bind a global. If it is being bound and has no object yet, try once to get one by loading it again."""
         # A class may be in the registry of its own base. The base exists by then, so a second load gets further.
         if name in self._binding and name not in self._made and name not in self._loaded_twice:
             self._loaded_twice.add(name)
@@ -163,6 +165,7 @@ class Binder:
         self.need((name,))
 
     def need_soon(self, names: Iterable[GlobalName]) -> None:
+        """Bind these globals now or, while a class is being built, at its `end_class`."""
         if self._deferred:
             self._deferred[-1] += names
         else:
@@ -188,6 +191,10 @@ class Binder:
             self._deferred = outer
 
     def made(self, name: GlobalName, serial: int, value: Any) -> Any:
+        """Assign an object that is still being unpickled to its global, and return the object to use.
+
+        Nothing is assigned while a mere copy is loaded. If a global is loaded twice, the first object wins.
+        """
         if self._loading and self._loading[-1] is None:
             return value
         if name in self._binding:
@@ -202,6 +209,7 @@ class Binder:
         return built.function if built is not None and built.serial == serial else None
 
     def shared(self, token: int, copy: Any) -> Any:
+        """Return the object that any global already has under this token, or else register and return `copy`."""
         own = self._loading[-1] if self._loading else None
         if own is None:
             return copy
@@ -213,6 +221,7 @@ class Binder:
         return own[token]
 
     def is_filled(self, cell: types.CellType) -> bool:
+        """Return whether `shared` has found this cell with content already, and clear that mark."""
         filled = id(cell) in self._filled_cells
         self._filled_cells.discard(id(cell))
         return filled
@@ -229,6 +238,7 @@ class Binder:
 
     # -- binding one global -------------------------------------------------------------------------------------------
     def _bind(self, definition: UnpackedDefinition) -> None:
+        """Assign or delete one global as its definition says. A value that fails to load becomes a placeholder."""
         name, inheritance = definition.name, self._inheritance
         namespace, variable = globals_of(name.module), name.variable
         if name in self._own:

@@ -79,7 +79,7 @@ class Inheritance:
 
     # -- before the fork ----------------------------------------------------------------------------------------------
     def keep(self, value: Any, opaque: bool) -> tuple[Any, ...]:
-        """Return a reduction to the object itself."""
+        """Return a reduction that unpickles as this very object. Before the fork, also store it for `find`."""
         if self.surveying:
             self.objects[id(value)] = value
             if opaque:
@@ -117,6 +117,7 @@ class Inheritance:
         return Pickler(ARGUMENT, names, keep, bytes_max=bytes_max, override=functools.partial(self._survey, root))
 
     def _survey(self, root: Any, pickler: Pickler, value: Any) -> Any:
+        """Return a surveyor's reduction of one object: a reference, its usual reduction, or else that of `keep`."""
         kind = type(value)
         if value is find or value is ignore or value is refer:
             return NotImplemented
@@ -134,6 +135,7 @@ class Inheritance:
         return self.keep(value, opaque=kind is not types.BuiltinFunctionType)
 
     def _survey_definition(self, pickler: Pickler, value: Any) -> Any:
+        """Reduce a function or class by its `id`. For one of the script, add its parts, so that changes show."""
         reduced = self.keep(value, opaque=False)
         if is_importable(value):
             return reduced
@@ -151,6 +153,7 @@ class Inheritance:
 
     # -- after the fork ------------------------------------------------------------------------------------------------
     def reduction(self, value: Any) -> tuple[Any, ...] | None:
+        """Return a reduction by `id` for an inherited object that cannot be copied, or None for any other."""
         return (find, (self.address, id(value))) if id(value) in self._opaque else None
 
     def has_class(self, cls: type) -> bool:
@@ -225,6 +228,7 @@ def ignore(value: Any, state: Any) -> None:
 
 
 def _functions_in(attribute: Any) -> list[Any]:
+    """Return the functions and classes that a class attribute is or wraps, such as the getter of a property."""
     kind = type(attribute)
     if kind is types.FunctionType or issubclass(kind, type):
         return [attribute]

@@ -60,6 +60,7 @@ def _is_same_definition(old: Any, new: Any) -> bool:
 
 
 def _parts(value: Any) -> list[Any]:
+    """Take a value apart into the list of components that `alike` compares one by one."""
     kind = type(value)
     if kind in (list, tuple):
         return list(value)
@@ -104,6 +105,7 @@ class _Merge:
         self._visited: set[int] = set()
 
     def value(self, ours: Any, base: Any, theirs: Any) -> Any:
+        """Return the merged version of one value. ABSENT stands for an entry that a side does not have."""
         if id(theirs) in self._visited or (base is theirs and type(theirs) is type(ours) and not is_frozen(theirs)):
             return theirs  # merged already, or another global, which is merged under its own name
         if alike(base, theirs) or alike(ours, theirs):
@@ -136,6 +138,7 @@ class _Merge:
         return theirs
 
     def _list(self, ours: list[Any], base: list[Any], theirs: list[Any]) -> list[Any]:
+        """Merge two lists if one side has only appended or neither has changed the length; otherwise one wins."""
         known = len(base)
         if alike(base, theirs[:known]):  # the program has appended
             theirs[:known] = ours

@@ -44,12 +44,14 @@ class Memory:
         self._checksum = crc32(view) if checksum or self._pages is None else None
 
     def _protect(self, view: memoryview) -> None:
+        """Note the buffer's address and edges, and start tracking writes to the whole pages inside it."""
         self._address = address = address_of(view)
         self._edges = _edges(view)
         start, end = address + -address % mmap.PAGESIZE, (address + self._size) // mmap.PAGESIZE * mmap.PAGESIZE
         self._pages = protect(start, end)
 
     def unchanged(self, view: memoryview) -> bool:
+        """Return whether `view` has the remembered content. A change in the tracked pages is final once seen."""
         if view.nbytes != self._size or _edges(view) != self._edges:
             return False
         pages = self._pages

@@ -81,6 +81,7 @@ def listed_in(head: bytes) -> Listed | None:
 
 # -- taking apart ------------------------------------------------------------------------------------------------------
 def take_apart(cls: type) -> Parts:
+    """Split a class into the recipe for the bare class (for `build`) and its attributes (for `fill`)."""
     needed = {**cloudpickle_internals.class_attributes(cls), **_overrides(cls)}
     attributes = {name: needed[name] for name in vars(cls).copy() if name in needed} | needed  # in their order
     for name, value in list(attributes.items()):
@@ -144,6 +145,7 @@ def _content(member: Any) -> tuple[Any, ...]:
 
 
 def _is_own_value(member: Any) -> bool:
+    """Return whether an enumeration's member is a number or string that equals its `value`, as in `IntEnum`."""
     return member._member_type_ in (int, str, float, bytes) and _content(member) == (member._value_,)
 
 
@@ -186,6 +188,7 @@ def is_defined_by_program(cls: type) -> bool:
 
 
 def _has_library_hooks(cls: type) -> bool:
+    """Return whether creating the class runs a library's metaclass or `__init_subclass__`."""
     owners = [base for base in cls.__mro__[1:-1] if "__init_subclass__" in vars(base)] + list(type(cls).__mro__[:-2])
     return any(
         not is_defined_by_program(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes")
@@ -234,6 +237,7 @@ def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
 
 
 def _needs_body(metaclass: type) -> bool:
+    """Return whether a metaclass must be bypassed, because it may expect the full body of the class."""
     return is_defined_by_program(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
 
 
@@ -255,6 +259,7 @@ def make_with_keywords(
     number: str,
     _: None,
 ) -> type:
+    """Make a bare class whose statement had keywords, as in `class A(Base, table=True)`. Pickles call this."""
     cls = types.new_class(name, bases, {**keywords, "metaclass": metaclass}, lambda body: body.update(namespace))
     return cloudpickle_internals.give_number(cls, number)
 

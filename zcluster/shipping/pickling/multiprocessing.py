@@ -71,6 +71,7 @@ class _Owner:
         threading.Thread(target=self._accept, name="zcluster-sharing", daemon=True).start()
 
     def object_id(self, value: Any) -> ObjectId:
+        """Return the id by which runners ask for an object. The first call registers the object, weakly."""
         with self._lock:
             known = self._object_ids.get(value)
             if known is None:
@@ -238,6 +239,7 @@ def _reduce_as_multiprocessing(value: Any) -> Any:
 
 
 def _reduce_semaphore(value: Any) -> Any:
+    """Reduce a lock or semaphore: in the standard way if it has a name or is a result, else to a remote one."""
     semaphore = value._semlock
     if isinstance(semaphore, RemoteSemaphore):
         object_id = semaphore.object_id
@@ -378,6 +380,7 @@ class RemoteSemaphore:
 
 
 def _open_semaphore(object_id: ObjectId, kind: type[Any], semaphore_kind: int, maxvalue: int) -> Any:
+    """Unpickle a lock or semaphore: the original in its owner, and elsewhere one backed by a `RemoteSemaphore`."""
     own = _own_object(object_id)
     if own is not None:
         return own
@@ -391,6 +394,7 @@ def _open_semaphore(object_id: ObjectId, kind: type[Any], semaphore_kind: int, m
 
 
 def _open_descriptor(object_id: ObjectId) -> int:
+    """Return a new descriptor for the owner's connection or shared memory. The caller must close it."""
     own = _own_object(object_id)
     return os.dup(_descriptor(own)) if own is not None else _ask(object_id, "descriptor")[1]
 
@@ -404,6 +408,7 @@ _arenas_opened: Final[weakref.WeakKeyDictionary[heap.Arena, ObjectId]] = weakref
 
 
 def _open_arena(object_id: ObjectId, size: int) -> heap.Arena:
+    """Unpickle a block of shared memory: the original in its owner, and elsewhere one mapping for each process."""
     arena = _own_object(object_id) or _arenas.get(object_id)
     if arena is None:
         arena = _arenas[object_id] = heap.Arena(size, _open_descriptor(object_id))

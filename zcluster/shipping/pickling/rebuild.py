@@ -189,6 +189,7 @@ def make_function(
 
 
 def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
+    """Complete a function from `make_function`: fill its cells, import its submodules, and set its attributes."""
     for cell, content in zip(function.__closure__ or (), state.pop("cells"), strict=True):
         if content and not (receiver is not None and receiver.is_filled(cell)):
             cell.cell_contents = content[0]

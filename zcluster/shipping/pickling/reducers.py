@@ -63,6 +63,7 @@ def _multiprocessing_registry() -> Table:
 
 
 def _is_foreign(reducer: Callable[[Any], Any]) -> bool:
+    """Return whether a reducer comes from a package other than `multiprocessing` and zcluster."""
     return str(getattr(reducer, "__module__", "")).partition(".")[0] not in ("multiprocessing", "zcluster")
 
 
@@ -72,6 +73,7 @@ def _needs_by_value(value: Any) -> Any:
 
 
 def _reduce_for_task(reducer: Callable[[Any], Any], value: Any) -> Any:
+    """Run a reducer as if a child were being spawned, so that it may hand descriptors to the task."""
     from zcluster.shipping.pickling import multiprocessing
 
     with multiprocessing.sending():

@@ -43,10 +43,12 @@ def _reduce_weak(mapping: Any) -> Any:
 
 
 def _reduce_reference(reference: weakref.ref[Any]) -> Any:
+    """Reduce a weak reference. A dead one refers to a temporary set, so it is dead after unpickling too."""
     return weakref.ref, (set() if reference() is None else reference(),)
 
 
 def make_context_variable(name: str, default: tuple[Any, ...], value: tuple[Any, ...] = ()) -> Any:
+    """Rebuild a `ContextVar`. `default` and `value` each hold one item, or none if the variable lacks it."""
     variable = contextvars.ContextVar(name, default=default[0]) if default else contextvars.ContextVar(name)
     if value:
         variable.set(value[0])
@@ -54,6 +56,7 @@ def make_context_variable(name: str, default: tuple[Any, ...], value: tuple[Any,
 
 
 def _value_in(context: contextvars.Context, variable: contextvars.ContextVar[Any]) -> tuple[Any, ...]:
+    """Return a variable's value in a context as a tuple of one item, or (). An empty context gives its default."""
     try:
         return (context.run(variable.get),)
     except LookupError:
@@ -77,6 +80,7 @@ def _reduce_thread_local(local: threading.local) -> Any:
 
 
 def _reduce_count(counter: itertools.count[Any]) -> Any:
+    """Reduce an `itertools.count` to its current position and step, which are read from its repr."""
     import ast
 
     return itertools.count, ast.literal_eval(f"({repr(counter)[len('count(') : -1]},)")
@@ -118,6 +122,7 @@ def make_alias(name: str, module: str, parameters: list[str]) -> Any:
 
 
 def set_alias(alias: Any, value: tuple[Any]) -> None:
+    """Give an alias from `make_alias` its value, which the alias reads lazily from its namespace."""
     _unfinished_aliases.pop(id(alias))["__value__"] = value[0]
 
 
@@ -178,6 +183,7 @@ def derived_ctype(cls: Any) -> Any:
 
 
 def _signature(function: Any) -> dict[str, Any]:
+    """Return the `restype`, and any `argtypes` and `errcheck`, of a `ctypes` function."""
     names = ("restype", "argtypes", "errcheck")
     return {name: getattr(function, name) for name in names if name == "restype" or getattr(function, name) is not None}
 

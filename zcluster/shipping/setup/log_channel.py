@@ -150,7 +150,7 @@ def listen() -> None:
     """Start accepting records. Idempotent.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The listening socket cannot be opened.
     """
     with _starting:
         if not _sockets:
@@ -191,6 +191,7 @@ def _serve(runner: socket.socket) -> None:
 
 
 def _deliver(message: bytearray) -> None:
+    """Rebuild a runner's record, and pass it to the handler or logger that it names. Errors are only reported."""
     try:
         number, attributes, filtered, text = pickle.loads(message)
         record = logging.LogRecord.__new__(logging.LogRecord)

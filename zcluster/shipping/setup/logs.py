@@ -98,6 +98,7 @@ _at_fork: LoggingSetup | None = None
 
 
 def _after_fork() -> None:
+    """In a forked child, move the parent's handlers and loggers to `_inherited`, and adopt the noted set-up."""
     global _entered
     _entered = _at_fork or _entered
     _inherited.update((known.token, owner) for owner, known in _registered.items())
@@ -108,6 +109,7 @@ liveness.after_fork(_after_fork)
 
 
 def _token(owner: Any, parts: tuple[object, ...]) -> Token:
+    """Return the token of a handler or logger, and register it to receive records. New `parts` get a new token."""
     known = _registered.get(owner)
     if known is None or known.parts != parts:
         known = _registered[owner] = _Registered(Token(log_channel.address, next(_numbers)), parts)
@@ -151,6 +153,7 @@ class LoggingSnapshot:
         self.description = describe()
 
     def _note(self) -> None:
+        """Remember the handlers for `unchanged`, and put a mark into the cache that any `setLevel` clears."""
         _root_cache[self._mark] = True
         self._newest = _all_handlers[-1:]
         self._loggers = [
@@ -206,6 +209,7 @@ def _describe_handler(handler: logging.Handler) -> HandlerSettings:
 
 
 def _inherits(handler: logging.Handler, method: str) -> bool:
+    """Return whether a handler uses `logging.Handler`'s own version of a method."""
     return method not in vars(handler) and getattr(type(handler), method, None) is getattr(logging.Handler, method)
 
 
@@ -311,6 +315,7 @@ def _load(token: Token) -> tuple[Any, ...] | None:
 
 
 def _send(token: Token, record: logging.LogRecord, *, filtered: bool, text: str | None = None) -> None:
+    """Send a record to the program. If it cannot be reached, write the record to standard error instead."""
     try:
         log_channel.send(token, record, filtered=filtered, text=text)
     except OSError as error:
@@ -340,6 +345,7 @@ class _StandIn(logging.StreamHandler):  # type: ignore[type-arg]
         self._has_code = False
 
     def handle(self, record: logging.LogRecord) -> bool:
+        """Handle a record, unless an import has given the logger an equal handler, which would write it twice."""
         if _has_twin(self._logger, self, self.settings.signature):
             return False
         self._load_code()
@@ -356,6 +362,7 @@ class _StandIn(logging.StreamHandler):  # type: ignore[type-arg]
             self.filters[:0] = parts[1:]
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Write a record to the runner's own standard stream if possible, or else send it to the program."""
         if self._has_code and self.settings.local:
             super().emit(record)
             return
@@ -375,6 +382,7 @@ class _LoggerFilters:
         self._filters: tuple[Any, ...] | None = None
 
     def filter(self, record: logging.LogRecord) -> Any:
+        """Apply the program's filters. If they are not available, send the record to the program and drop it here."""
         if self._filters is None:
             self._filters = _load(self.token)
         if self._filters is None:
@@ -424,6 +432,7 @@ def undo_imports() -> None:
 
 
 def _enter_logger(logger: logging.Logger, settings: LoggerSettings) -> None:
+    """Give a logger the program's level, handlers and filters. Handlers that were added in this process stay."""
     logger.setLevel(settings.level)
     logger.propagate, logger.disabled = settings.propagate, settings.disabled
     stand_ins = {one.settings: one for one in logger.handlers if isinstance(one, _StandIn)}

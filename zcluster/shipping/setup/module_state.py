@@ -157,6 +157,7 @@ class ModuleDescription:
                     self._add_global(own, attribute, value)
 
     def _add_global(self, own: OwnModule, name: str, value: Any) -> None:
+        """Add the slots for one global of an own module: the global itself, or the data in its class or closure."""
         kind = type(value)
         rebound = name in own.rebound or (name not in own.defined and "*" not in _star_imports(own))
         if is_defined_by_script(value) or (own.outdated and _is_lost(own, value)):
@@ -189,6 +190,7 @@ class ModuleDescription:
             self.state.slots[name,] = Slot(Action.REBIND, plain_pickle(Unavailable("work outside the module")), False)
 
     def _add_class(self, own: OwnModule, name: str, cls: type) -> None:
+        """Add slots for the data and the patched methods of a class that this module defines under this name."""
         if cls.__module__ != self._name or cls.__qualname__ != name:
             return
         if _is_library_class(type(cls)) and type(cls) not in (type, abc.ABCMeta):
@@ -203,7 +205,7 @@ class ModuleDescription:
                 self._add_data(own, (name, attribute), value)
 
     def _add_cells(self, name: str, function: types.FunctionType) -> None:
-        """A registry may be a local variable of the function that made `register`."""
+        """Add slots for the containers in a function's closure and for its plain attributes: both may be registries."""
         if function.__globals__ is vars(self._module):
             for number in range(len(function.__closure__ or ())):
                 if type(value_at(function, (number,))) in CONTAINERS:
@@ -213,7 +215,7 @@ class ModuleDescription:
                     self._add((name, attribute), Action.REFILL, SLOT_BYTES_MAX)
 
     def _add_data(self, own: OwnModule, path: SlotPath, value: Any) -> None:
-        """An object of a library, such as a client, is left alone unless the script's top may have changed it."""
+        """Add a slot that refills data in place. Skip a library's object, unless the script's top may change it."""
         kind = type(value)
         if kind in _CODE_HOLDERS or issubclass(kind, type) or kind.__module__ == "typing":
             return
@@ -229,6 +231,10 @@ class ModuleDescription:
             self._add(path, Action.REFILL, CHANGED_BYTES_MAX)
 
     def _add(self, path: SlotPath, action: Action, limit: int, assigned: bool = False, optional: bool = False) -> None:
+        """Pickle the value at `path` as a slot, and track it for changes.
+
+        A value that cannot be pickled becomes a placeholder or, if it is `optional`, gets no slot.
+        """
         value = value_at(self._module, path)
         detector = ChangeDetector()
         owner = value_at(self._module, path[:-1])
@@ -252,6 +258,7 @@ class ModuleDescription:
             self.named_detector.add(detector)
 
     def _dump(self, path: SlotPath, value: Any, action: Action, limit: int, assigned: bool, lenient: bool) -> Slot:
+        """Return the slot for a value. Its action replaces `action` if the value is absent, plain or has a name."""
         if value is ABSENT:
             return Slot(Action.DELETE, b"", assigned)
         if type(value) in PLAIN and sys.getsizeof(value) < limit:
@@ -286,6 +293,7 @@ class ModuleDescription:
         return Slot(Action.REPLACE if lost else Action.REBIND if by_value else action, data, assigned)
 
     def _read(self, name: GlobalName) -> None:
+        """Note that a slot refers to a global, if that global is sent by value."""
         if name.module.startswith("="):
             self.reads[name] = None
 
@@ -296,6 +304,7 @@ def _is_library_class(cls: type) -> bool:
 
 
 def _star_imports(own: OwnModule) -> Iterator[str]:
+    """Yield "*" if the module's top level has a `from ... import *`."""
     return (constant[0] for constant in own.code.co_consts if constant == ("*",))
 
 
@@ -321,6 +330,7 @@ def _is_flag_of_outside_work(own: OwnModule, name: str) -> bool:
 
 
 def _starts_empty(own: OwnModule, name: str) -> bool:
+    """Return whether the module initializes a global with a container literal or a call like `defaultdict(list)`."""
     initial = own.initial_values().get(name)
     if isinstance(initial, ast.Call):
         return not initial.keywords and all(isinstance(argument, ast.Name) for argument in initial.args)
@@ -427,6 +437,7 @@ def _is_inherited(module: Any, path: SlotPath) -> bool:
 
 
 def _assign(name: str, path: SlotPath, value: Any) -> None:
+    """Set the value at a module's path, or delete it if ABSENT. The value that it had at first stays in `originals`."""
     module = sys.modules[name]
     owner, last = value_at(module, path[:-1]), path[-1]
     originals.setdefault(GlobalName(name, ".".join(map(str, path))), value_at(module, path))

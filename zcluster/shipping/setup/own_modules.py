@@ -66,6 +66,10 @@ class OwnModule:
         self.rebound = {name for code in functions for name in analyze(code).stores}
 
     def _loaded_code(self) -> tuple[types.CodeType, bool]:
+        """Return the module's code as it was imported, and whether only code that differs from it could be found.
+
+        If the file may have been edited, the source and then the cached bytecode are compared with the live functions.
+        """
         loader: Any = self.spec.loader
         with suppress(OSError, SyntaxError, ValueError):
             if type(loader) is _Loader or not script.may_be_edited(self.file):
@@ -160,6 +164,7 @@ def current() -> dict[str, OwnModule]:
 
 
 def _is_own(name: str, module: Any) -> bool:
+    """Return whether a module is fully imported from a source file of the user, and is not sent by value."""
     spec = vars(module).get("__spec__") if type(module) is types.ModuleType else None
     if spec is None or type(getattr(spec, "loader", None)) not in (SourceFileLoader, _Loader) or spec.name != name:
         return False

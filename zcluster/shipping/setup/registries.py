@@ -176,6 +176,7 @@ def read_search_functions(_: Any) -> Entries:
 
 
 def write_search_function(codecs: Any, function: Any, is_registered: bool | None) -> None:
+    """Register or unregister a codec search function. Unregistering first keeps it from being listed twice."""
     codecs.unregister(function)
     if is_registered:
         codecs.register(function)

@@ -126,7 +126,7 @@ def _write_pandas(config: Any, options: dict[str, Any]) -> None:
 
 
 def _read_plot_settings(matplotlib: Any) -> dict[str, Any]:
-    """Bypass the class of `rcParams`, which would choose a backend if there is none yet."""
+    """Return `rcParams` as a plain dictionary. Its own methods would choose a backend if there is none yet."""
     return {name: value for name, value in dict.items(matplotlib.rcParams) if type(value) is not object}
 
 
@@ -231,6 +231,7 @@ _entry_names: Final[dict[str, dict[Any, str]]] = {}
 
 
 def _named_entries(registry: str, entries: registries.Entries) -> dict[str, tuple[Any, Any]]:
+    """Return (key, value) by setting name for each entry ever read. The value of a removed entry is None."""
     names = _entry_names.setdefault(registry, {})
     for key in entries:
         if key not in names:
