@@ -103,7 +103,7 @@ class PolicyProcess:
         quiet: discard what the module prints. Otherwise it goes to this process's output.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The process or its socket cannot be created.
     """
 
     def __init__(self, policy: str, paths: Sequence[str], *, quiet: bool = False) -> None:
@@ -169,7 +169,7 @@ def check_policy(policy: str, paths: Sequence[str]) -> None:
     """Import a policy in a process of its own, and check its signature.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The import fails or takes too long, or the policy is no plain function of two arguments.
     """
     if _is_policy_process:
         raise InvalidInput('the module starts a cluster when it is imported; put that under if __name__ == "__main__"')

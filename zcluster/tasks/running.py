@@ -77,7 +77,7 @@ class RunningTask:
     """The writing side, for a worker and for its runners, which get the descriptor `fd`.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be mapped.
     """
 
     def __init__(self, fd: int) -> None:
@@ -90,7 +90,7 @@ class RunningTask:
         """Create the record of this process, replacing its predecessor's.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The file cannot be created or written, for example on a full disk.
         """
         path = record_path(run_directory, worker)
         temporary = path.with_name(f".{path.name}.{os.getpid()}")
@@ -112,7 +112,7 @@ class RunningTask:
         """Create a record that no router reads, under a worker's name. The caller closes it.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The process is out of descriptors or memory.
         """
         fd = platform.memory_file(f"/{worker}{SUFFIX}")
         try:
@@ -171,7 +171,7 @@ class RunningTaskReader:
     """The reading side: the record of one worker process.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be opened or mapped.
         ValueError: If the file is no record.
     """
 

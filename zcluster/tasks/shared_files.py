@@ -90,7 +90,7 @@ def write_parts(file: int, parts: Sequence[Part]) -> list[int]:
     """Write the parts at their offsets, and return their sizes.
 
     Raises:
-        OSError: A system call failed.
+        OSError: A write has failed, for example for lack of space.
     """
     sizes = [len(part) for part in parts]
     for part, at in zip(parts, places(sizes), strict=False):
@@ -117,7 +117,7 @@ def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
     """Create a file, and return the reference that names it to other processes.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory is gone, the name is taken, or there is no room.
     """
     path = f"{directory}/{name}"
     size = places([len(part) for part in parts])[-1]
@@ -146,7 +146,7 @@ def map_path(path: str, sizes: Sequence[int], on_unmap: Callable[[], object] | N
     """Return private, writable views of the parts of a file. See `private_copy`.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file is gone, is being reused as a spare, or cannot be read.
     """
     offsets = places(sizes)
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -167,7 +167,7 @@ def _spares(directory: str) -> list[tuple[int, str]] | None:
     """Return (size, name) for each spare file; None if the directory is crowded.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory cannot be listed.
     """
     with os.scandir(directory) as entries:
         names = [entry.name for entry in itertools.islice(entries, CROWDED_FILES)]
@@ -195,7 +195,7 @@ def _reuse_spare(directory: str, path: str, size: int) -> int:
     """Rename a spare of about this size to `path`. Return its descriptor, or -1.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory cannot be listed.
     """
     for spare, name in _spares(directory) or ():
         if size <= spare <= 2 * size:
@@ -232,7 +232,7 @@ def private_copy(file: int, size: int, on_unmap: Callable[[], object] | None = N
         on_unmap: called when the view is dropped, if the file was mapped.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file can be neither mapped nor read.
     """
     if len(_mappings) < MAPPINGS_MAX and _has_free_mappings(next(_files_viewed) // COUNT_MAPPINGS_EVERY):
         with suppress(OSError):
@@ -254,7 +254,7 @@ def _map_privately(file: int, size: int, on_unmap: Callable[[], object] | None) 
     """Map a file without `mmap.mmap`, which would hold a descriptor as long as the data lives.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The kernel refuses the mapping.
     """
     import ctypes
 
@@ -402,7 +402,7 @@ class Lent(InFile):
         """Write the parts to a file, and return the call's payload.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The file cannot be written or read back, for example for lack of space.
         """
         name = f"a{self._key}"
         payload = _write(directory, name, parts)
@@ -456,7 +456,7 @@ class ClientFiles:
         return b"", lent
 
     def renew(self, payload: bytes, buffers: Any) -> tuple[bytes, Any]:
-        """Return the same for a call that is submitted again, rewriting its files if they have been removed."""
+        """Return the payload and buffers for a call that is submitted again. Rewrite its files if they are gone."""
         if isinstance(buffers, Lent):
             inputs = buffers.inputs
             if buffers.is_lost():
@@ -474,7 +474,7 @@ class ClientFiles:
         """Return the parts of a result: a `SharedResult`, or bytes if the file cannot be mapped.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The file is gone or cannot be read.
         """
         self._sweep_follows = True
         return self._hold(*_locate(self._directory, reference))
@@ -488,6 +488,7 @@ class ClientFiles:
         return list(map(bytes, result))
 
     def _hold(self, path: str, sizes: Sequence[int]) -> list[Any]:
+        """Map a result's file, which is released when the mapping is dropped. If it had to be read, release it now."""
         parts: list[Any] = map_path(path, sizes, partial(self.release, path))
         if type(parts[0].obj) is bytearray:  # read, not mapped
             self.release(path)
@@ -537,7 +538,7 @@ class RunnerFiles:
         """Return the client's directory.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The cluster or the client has no directory of shared files.
         """
         if self._directory is None:
             directory = find_directory(*self._where) or ""

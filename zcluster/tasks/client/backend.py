@@ -47,8 +47,8 @@ def check_map_arguments(
     """Check the arguments that all forms of `map` share.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: There is no iterable, or `chunksize` or `buffersize` is less than 1.
+        WrongType: `chunksize` or `buffersize` is neither an integer nor None.
     """
     for name, value in (("chunksize", chunksize), ("buffersize", buffersize)):
         if value is not None and not isinstance(value, int):
@@ -105,9 +105,9 @@ class TaskBackend(Protocol):
         """Submit one call. `flags` are the task flags of `protocol`.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The function or an argument cannot be pickled.
             Closed: The object, or its client, has been closed.
-            NotSupported: The request is not supported here.
+            NotSupported: The backend lacks `rerun=False`, or the caller is a task that must not wait for others.
         """
 
     def failed_future(self, error: Exception) -> TaskFuture[Any]:
@@ -123,7 +123,7 @@ class TaskBackend(Protocol):
         """Cancel all tasks that have not started, or with `running` all tasks.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The backend cannot cancel in this way.
         """
 
     def finish(self) -> None:

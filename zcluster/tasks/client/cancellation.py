@@ -143,6 +143,7 @@ class Cancellations:
         return True
 
     def _ask(self, numbers: list[int], request: CancelRequest | None) -> None:
+        """Send CANCEL for these tasks. `request` is None if they are reclaimed or asked for ahead."""
         if not numbers:
             return
         self._register_loaned(numbers)
@@ -189,6 +190,10 @@ class Cancellations:
         return request
 
     def on_reply(self, reply: p.CancelReply) -> None:
+        """Apply the router's reply for one task. A task that came back goes to its reclaimer or its request.
+
+        It is parked if neither wants it, and settled as cancelled here if the caller of `cancel` has stopped waiting.
+        """
         request = self.stop_waiting(reply.number)
         call = self._calls.get(reply.number)
         if call is None:

@@ -63,6 +63,7 @@ class ClusterTaskBackend:
         return self.spec.directory
 
     def count_workers(self) -> int:
+        """Return the configured number of workers, from the cluster's files. The router is not asked."""
         try:
             spec = load_spec(self.spec.path)  # `scale` changes it
         except (Error, OSError):
@@ -77,7 +78,7 @@ class ClusterTaskBackend:
         """Return this process's connection, and open it if necessary.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: This backend has been closed.
         """
         if self._closed:
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
@@ -135,6 +136,7 @@ class ClusterTaskBackend:
         return future
 
     def _put_postponed(self, link: Link, future: ClusterFuture[Any], inputs: Futures | None) -> None:
+        """Submit a call that a finalizer made inside the channel's code. An error fails the future instead."""
         try:
             if inputs:
                 put_dependant(link, self._program, future, inputs)

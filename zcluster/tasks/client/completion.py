@@ -92,7 +92,7 @@ def wait(futures: Iterable[F], timeout: float | None, return_when: str) -> tuple
     """Return the futures that are done and the others.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `return_when` is none of the three constants of `concurrent.futures`.
     """
     if return_when not in (ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION):
         raise InvalidInput(f"return_when must be ALL_COMPLETED, FIRST_COMPLETED or FIRST_EXCEPTION: {return_when!r}")

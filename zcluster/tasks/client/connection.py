@@ -196,6 +196,7 @@ class Link:
         self.waiting.release_at = NEVER
 
     def _release(self, dependant: Dependant, gather: bool) -> None:
+        """Add the inputs' results to a waiting call and submit it, or settle it as its failed input has ended."""
         call, failure, on_release = dependant.call, dependant.inputs.failure, dependant.on_release
         if call is None:  # cancelled meanwhile
             return
@@ -288,6 +289,7 @@ class Link:
             self.cancellations.on_reply(reply)
 
     def _apply_delayed(self, update: p.Update, buffers: Iterable[Buffers]) -> None:
+        """Apply an update that `OutputQueue` has held back until its output was shown."""
         self._apply(update, buffers)
         self.sender.count_room()
 
@@ -296,6 +298,7 @@ class Link:
             self.on_output(worker, stream, lines)
 
     def _on_result(self, result: p.Result, buffers: Buffers) -> None:
+        """Settle the call that a result belongs to, and free its loan. A second copy of a result is ignored."""
         number, status, data = result.number, result.status, result.payload
         call = self.calls.pop(number, None)
         if call is None:  # a direct answer has settled it already
@@ -315,6 +318,7 @@ class Link:
             self._on_initializer_failure(data)
 
     def _settle_from_file(self, call: Call, reference: bytes) -> None:
+        """Settle a call whose result is in a shared file. If the file is gone, queue the call again if it may rerun."""
         try:
             buffers = self.files.take(reference)
         except FileNotFoundError as error:  # the cluster was stopped meanwhile

@@ -70,6 +70,7 @@ def put_dependant(link: Link, program: Program, call: Call, futures: Futures, ga
 
 
 def _outcome_of(link: Link, program: Program, future: Any) -> Ending:
+    """Return how a finished input has ended: its exception, or its outcome encoded for a task of `link`."""
     encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
     shared = encoded[2] if encoded is not None and type(encoded[2]) is SharedResult else None
     if encoded is not None and (shared is None or future._link is link):
@@ -89,6 +90,7 @@ def _outcome_of(link: Link, program: Program, future: Any) -> Ending:
 
 
 def _complete(link: Link, program: Program, call: Call, results: list[Outcome]) -> None:
+    """Join the inputs' results into a call's arguments. With a large input, the call goes ahead in the queue."""
     call.payload, call.buffers = program.join_results(
         call.payload, call.buffers, [result[1:] for result in results], link.files
     )

@@ -87,6 +87,7 @@ class ClusterFuture(TaskFuture[T]):
             raise TimeoutError()
 
     def _on_first_waiter(self) -> None:
+        """Inside a task, ask for this subtask back and run it here, so that waiting for it cannot deadlock."""
         if runner.inside and self._state is PENDING:
             # Use another thread, because the caller may hold the conditions of other futures.
             threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
@@ -104,6 +105,7 @@ class ClusterFuture(TaskFuture[T]):
         return self._state is CANCELLED
 
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        """Add the callback, and send the calls that are being gathered, since this one may be among them."""
         super().add_done_callback(fn)
         if self._link.outbox and self._state is PENDING and not self._link.channel.is_entered():
             self._link.flush()
@@ -191,7 +193,7 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
     """Block until the call is done or `timeout_s` has passed, and return whether it is done.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The connection is closed, or belongs to the process from which this one was forked.
     """
     if link.forks != liveness.forks:
         raise Closed("this future belongs to the parent process; wait for it there")

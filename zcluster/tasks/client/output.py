@@ -57,6 +57,7 @@ class OutputQueue:
             self._apply(*self._updates.popleft())
 
     def _drain(self) -> None:
+        """Show the output of each waiting update without the lock, and then apply the update with it."""
         channel = self._channel
         while True:
             with channel.lock:
@@ -79,6 +80,7 @@ class OutputQueue:
                         channel.after(self._drain)
 
     def _acknowledge(self, shown: list[p.Output]) -> None:
+        """Count the output that was shown, and send OUTPUT_READ after every OUTPUT_READ_BYTES."""
         self._unacknowledged_bytes += sum(len(output.lines) for output in shown)
         if self._unacknowledged_bytes >= p.OUTPUT_READ_BYTES:
             self._unacknowledged_bytes = 0

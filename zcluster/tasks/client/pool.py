@@ -41,9 +41,9 @@ class TaskFacade(Generic[B]):
         """Return a view with other task options. The view shares this object's backend and ends with it.
 
         Raises:
-            InvalidInput: The input is invalid.
-            WrongType: A value has the wrong type.
-            NotSupported: The request is not supported here.
+            InvalidInput: An option has a value that it does not accept.
+            WrongType: There is no option of that name.
+            NotSupported: The backend lacks one of the options.
         """
         view = copy(self)
         view.task_options = apply_options(self.task_options, options, self.backend.name)
@@ -65,6 +65,7 @@ class TaskFacade(Generic[B]):
             self.backend.close()
 
     def _open_backend(self) -> B:
+        """Return the backend, or raise Closed if this facade or its owner is closed. This opens nothing."""
         if self._closed or (self._owner is not None and self._owner._closed):
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
         return self.backend
@@ -90,7 +91,7 @@ class TaskPool(TaskFacade[TaskBackend]):
         """Return a pool with the same workers and options that is shut down separately.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The backend cannot set up its processes for `program`.
         """
         pool = TaskPool(self.backend.sibling(program))
         pool.task_options = self.task_options
@@ -105,7 +106,7 @@ class TaskPool(TaskFacade[TaskBackend]):
         instead of running again.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The function or an argument cannot be pickled.
             Closed: The object, or its client, has been closed.
             Conflict: If the cluster runs another version of Python.
         """

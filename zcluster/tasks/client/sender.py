@@ -236,6 +236,7 @@ class Sender:
         return self.disconnected_at is None
 
     def disconnect(self) -> None:
+        """Note that there is no router, and update `room`. The socket stays open."""
         if self.disconnected_at is None:
             self.disconnected_at = time.monotonic_ns()
         self.count_room()

@@ -57,6 +57,7 @@ class SentDefinitions:
             self.add(function, definitions)
 
     def add(self, definition: p.Definition, definitions: list[p.Definition]) -> None:
+        """Record a definition as sent and append it to `definitions`, unless the router has it already."""
         if definition.key not in self._sizes:
             self._sizes[definition.key] = len(definition.blob)
             self._bytes += len(definition.blob)

@@ -83,6 +83,7 @@ class Session:
 
     # -- greeting -----------------------------------------------------------------------------------------------------
     def on_who(self, who: p.Who) -> None:
+        """Greet the router that asks, unless it has refused this client or a greeting is on its way."""
         is_same_router, self._incarnation = who.incarnation == self._incarnation, who.incarnation
         if self._refused_by_router and is_same_router:
             return  # it would only refuse again
@@ -133,6 +134,7 @@ class Session:
             self.refused, self._refused_by_router = None, False
 
     def on_refused(self, refused: p.Refused) -> None:
+        """Fail all calls and refuse new ones, unless the cluster was created again and can be followed."""
         self._hello_again_at = NEVER
         if self._follow_successor():
             return
@@ -173,6 +175,7 @@ class Session:
             self._introduce()
 
     def _check_cluster(self, now: Nanoseconds) -> None:
+        """Run the periodic check: sweep shared files, greet again if needed, and fail calls if the cluster is gone."""
         link = self._link
         link.files.sweep(link.calls)
         self.check_at = NEVER if link.is_idle() else now + CHECK_CLUSTER_NS
@@ -225,6 +228,7 @@ class Session:
         return sender.disconnected_at is not None and time.monotonic_ns() - sender.disconnected_at >= ROUTER_S * 1e9
 
     def _ping(self) -> bool:
+        """Send PING, and return whether the socket took it. No reply is awaited."""
         return self._sender.send_frame(p.pack(p.PING))
 
     def _no_router(self) -> Timeout:

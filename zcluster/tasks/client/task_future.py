@@ -180,6 +180,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
             self._finish(CANCELLED, False)
 
     def _finish(self, state: str, has_failed: bool) -> None:
+        """Set the final state, wake the waiters, and run or schedule the done-callbacks."""
         with futures_lock:
             condition = self._made_condition
             if condition is None:
@@ -248,6 +249,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
     @shielded
     def _decode(self) -> None:
+        """Unpickle the outcome into the result or the exception, in the calling thread."""
         encoded = self._outcome
         if encoded is not None:
             decoded = payload.outcome(*encoded)

@@ -144,6 +144,7 @@ class Backend(PeerSocket):
             watch.close()
 
     def _report(self, identity: bytes, report: p.Report) -> None:
+        """Admit a new or reconnected worker from its REPORT, and tell the dispatcher which tasks it holds."""
         if self.maybe_refuse(identity, report):
             return
         peer = next((w for w in self.peers.values() if w.pid == report.pid and w.name == report.name), None)
@@ -250,6 +251,7 @@ class Backend(PeerSocket):
 
     # -- liveness -----------------------------------------------------------------------------------------------------
     def _died(self, peer: WorkerPeer) -> None:
+        """Stop using a worker whose process has exited. `judge_dead` decides on its running task after VERDICT_NS."""
         now = time.monotonic_ns()
         self.reactor.unwatch_process(peer.watch)
         self.peers.pop(peer.key, None)

@@ -149,6 +149,7 @@ class Frontend(PeerSocket):
             self.dispatcher.forget(peer.id, body.forgotten)
 
     def _hello(self, identity: bytes, hello: p.Hello) -> None:
+        """Admit a new client and watch its process, or move a known client to its new connection."""
         if self.maybe_refuse(identity, hello):
             return
         if self._backend.timeline is not None:
@@ -203,6 +204,7 @@ class Frontend(PeerSocket):
         return [p.pack(p.UPDATE, update), *share.buffers]
 
     def _send_waiting(self, peer: ClientPeer) -> None:
+        """Send a client's kept output, and then its unsent updates. These wait for as long as the output does."""
         if peer.output:
             if not peer.is_reading() or not self.send(peer.identity, self._update(ToClient(peer.id, 0), peer.kept())):
                 return
@@ -228,6 +230,7 @@ class Frontend(PeerSocket):
                 self._gone(peer)
 
     def _is_connected(self, peer: ClientPeer) -> bool:
+        """Return whether a client is still connected, by trying to send it an empty update."""
         return self.is_connected(peer.identity, self._update(ToClient(peer.id, 0), []))
 
     def close(self) -> None:

@@ -98,6 +98,7 @@ class Outgoing:
             self._workers.append(worker)
 
     def flush_deferred(self) -> None:
+        """Send the shares of the clients with deferred results or notices at the end of this turn."""
         self.deferred_until = NEVER
         for client in self._deferred.values():
             self.mark_client(client)

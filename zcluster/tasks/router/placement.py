@@ -138,6 +138,7 @@ class Placement:
         return key
 
     def add_runner(self, program: bytes, key: int) -> None:
+        """Note that the worker `key` has a runner for a program, so that `pick_idle` prefers it."""
         self._runners.setdefault(program, {})[key] = None
 
     def remove_runners(self, worker: Worker, keys: Iterable[bytes]) -> None:
@@ -155,6 +156,7 @@ class Placement:
         return min(self.PREFETCH_MAX - len(worker.assigned), by_time)
 
     def _can_rebalance(self) -> bool:
+        """Return whether one worker holds several tasks while another is idle, and no user's policy is in charge."""
         if not self.prefetching or self.chooser is not None:
             return False
         return self.idle.pick() is not None or self._lent.pick() is not None

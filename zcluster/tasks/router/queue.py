@@ -138,6 +138,7 @@ class Queue:
             self._recall_stuck(now)
 
     def _peek(self) -> Task | None:
+        """Return the next QUEUED task without removing it, or None. Stale entries before it are discarded."""
         priorities = self._priorities
         while priorities:
             line = self._lines[priorities[-1]]
@@ -151,6 +152,7 @@ class Queue:
         return None
 
     def _dispatch(self) -> None:
+        """Assign tasks in order until the first one has to wait. Only short tasks go to busy workers, or in batches."""
         placement, cache, short_ns = self._placement, self._cache, self._durations.SHORT_NS
         while (task := self._peek()) is not None:
             context = task.context
@@ -284,4 +286,5 @@ class Grants:
         return served
 
     def _share(self, client_count: int) -> int:
+        """Return the unused credit that one client may have: its part of half the queue, from 1 to GRANT_MAX."""
         return max(1, min(self.GRANT_MAX, self._queue_max // (2 * max(1, client_count))))

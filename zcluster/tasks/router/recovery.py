@@ -94,6 +94,7 @@ class RouterRecovery:
         return self._release(self._expected.values())
 
     def _release(self, keep: Iterable[TaskId | None]) -> list[Task]:
+        """End the general wait for reports. Remove and return the waiting tasks, except those in `keep`."""
         self._reports_until = NEVER
         waiting = self.awaiting_reports
         self.awaiting_reports = {task_id: waiting[task_id] for task_id in keep if task_id in waiting}

@@ -145,6 +145,7 @@ class Timeline:
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
     def _add(self, bar: Bar, cause: Cause | None = None) -> None:
+        """Count a run in its function's sums, and draw its bar."""
         sums = self._ended.get(bar.function or "")
         if sums is None:
             if len(self._ended) >= self.FUNCTIONS_MAX:

@@ -57,7 +57,7 @@ class UserPolicy:
         dispatcher.placement.chooser = self
 
     def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
-        """See `Chooser`."""
+        """Return the worker that the policy has chosen for this task, or None. Ask the policy if a worker is idle."""
         if self._seconds_left is not None:
             return None
         worker, workers = self._chosen, self._dispatcher.workers
@@ -96,6 +96,7 @@ class UserPolicy:
             self._tick()
 
     def _receive(self) -> None:
+        """Read one reply, if there is one: the outcome of the import, or the choice that `choose` will return."""
         if self._process is None:
             return
         try:
@@ -127,6 +128,7 @@ class UserPolicy:
             self._give_up(Reply(error=slow))
 
     def _give_up(self, reply: Reply) -> None:
+        """End the policy's process for good, leave placement to the built-in policy, and report the failure."""
         self.close()
         self._dispatcher.placement.chooser = None
         self._report_at = 0

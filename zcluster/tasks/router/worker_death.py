@@ -70,6 +70,7 @@ def judge_process_death(task: Task, attempts_max: int, worker: str, how: str) ->
 
 
 def _charge(task: Task, attempts_max: int, worker: str) -> LossReason:
+    """Count a death against a task, and use up a retry if it has one. Return why it is given up, or None."""
     task.deaths += 1
     task.attempt += 1
     if task.retry() or task.deaths < attempts_max:

@@ -86,7 +86,7 @@ def _native_threads(earlier: Collection[int]) -> list[platform.Thread]:
     """Return the threads that are neither known to `threading` nor fork-aware.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The threads of this process cannot be listed.
     """
     listed = platform.list_threads()
     known = {threading.get_native_id(), *earlier, *(thread.native_id for thread in threading.enumerate())}
@@ -107,7 +107,7 @@ def _run_fork_handlers() -> None:
     """Fork a child that does nothing.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The system refuses the fork.
     """
     pid = platform.fork()
     if not pid:

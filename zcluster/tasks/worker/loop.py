@@ -155,6 +155,7 @@ class Worker:
                 self._forward(runners.current, runners.current.poll_progress())
 
     def _next_deadline(self) -> Nanoseconds:
+        """Return when the next turn is due. While a runner holds several tasks, also schedule a progress poll."""
         current = self._runners.current
         if self._poll_progress_at == NEVER and current is not None and len(current.held) > 1:
             self._poll_progress_at = time.monotonic_ns() + PROGRESS_POLL_NS
@@ -211,6 +212,7 @@ class Worker:
                 self._replace_router()
 
     def _on_work(self, work: p.Work, buffers: Iterable[p.Buffers]) -> None:
+        """Apply WORK: its acknowledgement, definitions, loan and tasks. A definition without tasks starts a runner."""
         inbox = self._inbox
         self._outbox.acknowledge(work.acknowledged)
         if work.forgotten:
@@ -303,6 +305,7 @@ class Worker:
             self._runners.dismiss(runner, wait=True)
 
     def _on_runner_start(self, runner: RunnerProcess) -> None:
+        """Record a new runner's pid, and watch its parent. Give the runner up if the parent is dead already."""
         if runner is self._runners.current:
             self._record.set_runner(runner.pid)
         if runner.parent is None:
@@ -372,6 +375,7 @@ class Worker:
         self._wakeup.set()
 
     def _begin_stop(self) -> None:
+        """Act on a stop signal: return the unstarted tasks, send LEAVE, and set the running task's time limit."""
         self._stop_signals_handled = self._stop_signals
         self._exit_code = self._exit_code or 0
         self._loans.end_all()

@@ -52,7 +52,7 @@ class OutputPipes:
         """Create the pipe for a stream and return its writing end, which the caller closes.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The process is out of descriptors.
         """
         reading, writing = os.pipe()
         os.set_blocking(reading, False)

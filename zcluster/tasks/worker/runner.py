@@ -148,6 +148,7 @@ class Runner:
         self._record.set_began(time.monotonic_ns() + PREPARE_NS)
 
     def _on_ready(self) -> None:
+        """Start the task's clock again, so that its timeout counts from the end of the preparation."""
         liveness.pool_task = began = time.monotonic_ns()
         self._record.set_began(began)
 
@@ -197,6 +198,10 @@ class Runner:
         )
 
     def _run(self, task: Assignment, buffers: Buffers) -> tuple[RunResult, Buffers]:
+        """Run one task and return its result, for the caller to send to the worker.
+
+        If the client has asked for it, a small result also goes straight there; its status then has the ANSWERED bit.
+        """
         client, number, flags = task.id.client, task.id.number, task.flags
         namespace, began = self._namespace, time.monotonic_ns()
         output_reads = self._progress.output_reads()
@@ -323,7 +328,7 @@ def _after_task() -> None:
 
 @contextmanager
 def preparing() -> Iterator[None]:
-    """Stop the running task's clock as for an initializer, and start it anew afterwards. Does nothing elsewhere."""
+    """Stop the running task's clock as for an initializer, and restart it afterwards. Does nothing elsewhere."""
     if _namespace is None:
         yield
         return

@@ -79,7 +79,7 @@ class RunnerLoan:
         """Send the runner a socket that is bound to `path`. Return False if its connection is full.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The socket cannot be bound, or the runner's connection has failed.
         """
         with suppress(FileNotFoundError):
             os.unlink(path)
@@ -168,7 +168,7 @@ class RunnerProcess:
         """Ask the zygote to fork the runner; see `zygote.Request`.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The process is out of descriptors or memory, or the zygote is gone.
         """
         with ExitStack() as opened:
             program_file = _memory_file("zcluster-program", opened)
@@ -260,6 +260,7 @@ class RunnerProcess:
         self.loan.registered.add(task.assignment.id)
 
     def _receive_loaned(self, finished: list[Finished], message: rp.BatchResults, buffers: rp.Buffers) -> None:
+        """Add the results of registered loaned tasks to `finished`, and keep the others as `unregistered`."""
         for result in message.results:
             self.loan.registered.discard(result.id)
             if result.id in self.held:
@@ -307,6 +308,7 @@ class RunnerProcess:
         return self._release(task_id for task_id in ids[position + 1 :] if task_id not in finished)
 
     def _release(self, ids: Iterable[p.TaskId]) -> list[Task]:
+        """Remove from `held` those of the tasks that are in it, and return them."""
         return [self.held.pop(task_id) for task_id in ids if task_id in self.held]
 
     # -- receiving ----------------------------------------------------------------------------------------------------
@@ -356,6 +358,7 @@ class RunnerProcess:
         return finished
 
     def _match(self, finished: list[Finished], results: list[p.RunResult], buffers: rp.Buffers) -> None:
+        """Move the task of each result from `held` to `finished`."""
         for result in results:
             task = self.held.pop(result.id, None)
             if task is not None:  # otherwise `poll_progress` has returned it already

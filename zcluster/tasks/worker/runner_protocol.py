@@ -338,6 +338,7 @@ class BatchProgress:
 
     # -- the worker's side --------------------------------------------------------------------------------------------
     def withdraw(self, batch: int) -> None:
+        """Forbid the runner to start further tasks of a batch, and sleep until it is sure to see that."""
         _WITHDRAWN.pack_into(self._map, 0, batch)
         platform.fence()
         time.sleep(WITHDRAW_S)

@@ -164,7 +164,7 @@ class Runners:
         """Ask the zygote or a fork server for a runner, which the caller must watch and close.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The zygote or fork server cannot be reached, or the process is out of descriptors or memory.
         """
         if (fork_server := zygote.connect_fork_server(program)) is not None:
             with fork_server:
@@ -238,6 +238,7 @@ class Runners:
         self._report_retired()
 
     def _report_retired(self) -> None:
+        """Queue RETIRED for each waiting client whose program has no leaving runner any more."""
         for client, program in list(self._retiring.items()):
             if not any(runner.program.key == program for runner in self.leaving):
                 del self._retiring[client]

@@ -102,7 +102,7 @@ def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] |
     """Return the next request, or None if the peer has closed the connection.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The connection has failed.
     """
     message, ancillary, _, _ = connection.recvmsg(REQUEST_MAX, _FD_BYTES, platform.RECEIVE_FLAGS)
     if not message:
@@ -193,6 +193,7 @@ class Zygote:
         self._reactor.watch(listener.fileno(), self._accept)
 
     def run(self) -> None:
+        """Serve requests until no worker is connected, or there has been no template for IDLE_S."""
         idle_since = time.monotonic()
         while True:
             if self._templates:
@@ -211,6 +212,7 @@ class Zygote:
         self._reactor.watch(worker.fileno(), lambda: self._request(worker))
 
     def _request(self, worker: socket.socket) -> None:
+        """Forward a worker's request to its program's template, forking one if needed, or drop a closed connection."""
         try:
             received = _receive_request(worker)
         except OSError:
@@ -250,6 +252,10 @@ class Zygote:
         Template(template.template_end, program, template.left_out if template.imports else None).run()
 
     def _on_exit(self, key: bytes, template: _TemplateProcess) -> None:
+        """Reap a template, and fork another if an import has left threads or requests are waiting.
+
+        After a crash, the next template only finds out which import is fatal. If that one crashes too, none follows.
+        """
         self._reactor.unwatch(template.pidfd)
         os.close(template.pidfd)
         code = _reap(template.pid)
@@ -417,6 +423,7 @@ class Template(Forker):
         sys.exit(EXIT_IDLE)
 
     def _import_modules(self) -> None:
+        """Import the program's packages for its runners. Exit with EXIT_THREADS if one makes forking unsafe."""
         from zcluster.shipping.namespace import modules_to_preload, use_path
         from zcluster.shipping.setup.preparation import fatal_imports
 
@@ -509,7 +516,7 @@ def connect(path: str) -> socket.socket:
     """Connect to the zygote that listens at `path`, and start one if there is none.
 
     Raises:
-        OSError: A system call failed.
+        OSError: No zygote can be started or reached.
     """
     connection = _try_connect(path)
     if connection is not None:
@@ -533,7 +540,7 @@ def connect_fork_server(program: Definition) -> socket.socket | None:
     """Connect to the fork server that a program's definition names, if it names one.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The fork server cannot be reached.
     """
     return peers.connect("\0" + program.name.removeprefix(FORKED)) if program.name.startswith(FORKED) else None
 
@@ -545,7 +552,7 @@ def own(spec: ClusterSpec) -> Iterator[socket.socket]:
     A job runner uses it to start one of its own processes (`jobs.processes`) if the program has no fork server.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The zygote cannot be started or reached.
     """
     path = socket_path(spec, os.urandom(4).hex())
     pid = _start(path)
@@ -607,7 +614,7 @@ def fork_early(path: str) -> socket.socket:
     The worker must not have opened anything or started a thread yet.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The socket cannot be opened, or the system refuses the fork.
     """
     listener = _listen(path)
     if os.fork():
