@@ -107,7 +107,7 @@ class TaskBackend(Protocol):
         Raises:
             Unpicklable: The function or an argument cannot be pickled.
             Closed: The object, or its client, has been closed.
-            NotSupported: The backend lacks `rerun=False`, or the caller is a task that must not wait for others.
+            NotSupported: The backend cannot honour `rerun=False`.
         """
 
     def failed_future(self, error: Exception) -> TaskFuture[Any]:
