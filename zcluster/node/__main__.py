@@ -81,7 +81,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     """Open the store, take a new incarnation, restore the state machine, build the core.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: The data directory is unusable or refused, or the disk has failed.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files()

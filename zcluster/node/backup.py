@@ -49,7 +49,7 @@ def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> 
     meanwhile.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: No checkpoint covers the index, or the checkpoints cannot be listed or opened.
     """
     for look in range(_LOOKS):
         try:
@@ -105,7 +105,7 @@ def manifest_of(
     """The manifest of a backup that `node` gives. zcluster: version of the program.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: The checkpoint is unreadable or damaged.
     """
     meta, summary = checkpoint.meta, _summary(checkpoint)
     return Manifest(
@@ -262,8 +262,8 @@ def seed_nodes(
         Where the log begins. The sessions in `seed.machine` have ended.
 
     Raises:
-        Conflict: The request conflicts with the current state.
-        StorageError: Stored data cannot be read or written.
+        Conflict: A node's data directory is in use, or is not empty.
+        StorageError: A store cannot be written, or a file is damaged and `lost` is not given.
     """
     machine, settings = seed.machine, spec.settings
     machine.start_new_cluster(spec.cluster_id)

@@ -131,13 +131,13 @@ class Connections:
         )
 
     def connect(self, spec: ClusterSpec) -> None:
-        """Links to every node of the description, members or not: who is added is reached when its address is known."""
+        """Link to every other node of the description, even those that are not members yet, and drop other links."""
         others = {n.replica_id: n.name for n in spec.nodes if n.replica_id != self._me.sender}
         self.peers.connect({replica: spec.endpoint(name, PEER) for replica, name in others.items()})
         self.file_links.connect({replica: spec.endpoint(name, SNAPSHOT) for replica, name in others.items()})
 
     def counters(self) -> dict[str, int]:
-        """Messages that came to nothing."""
+        """Return the numbers of dropped and unsent messages, and of those that injected faults have affected."""
         return {
             "peer_dropped": self.peers.dropped,
             "peer_unsent": self.peers.unsent,
@@ -189,7 +189,7 @@ class _Sending:
             self.outgoing.sent(len(data))
 
     def receive(self, now: Nanoseconds) -> bool | None:
-        """True: the follower has it all. False: refused. None: still going."""
+        """Read the replies and send more pieces. Return True if delivered, False if refused, None if under way."""
         verdict: bool | None = None
         for parts in self.inbox.receive(WINDOW + 1):
             try:
@@ -395,7 +395,7 @@ class SnapshotReceiver:
         self.dropped = 0
 
     def receive(self, limit: int, leader: ReplicaId, now: Nanoseconds) -> None:
-        """At most `limit` pieces. `leader`: whom this replica follows."""
+        """Handle at most `limit` checkpoint pieces and file requests. `leader` is the replica that this one follows."""
         for parts in self.inbox.receive(limit):
             if len(parts) == 3:
                 self._take_file_request(*parts)
@@ -429,6 +429,7 @@ class SnapshotReceiver:
     def _take(
         self, identity: bytes, envelope: Envelope, piece: Piece, data: bytes, leader: ReplicaId, now: Nanoseconds
     ) -> None:
+        """Store and answer one piece. After the last one, fetch the checkpoint's files and then start `_finish`."""
         sender = envelope.sender
         verdict = self._incoming.take(identity, sender, envelope.incarnation, piece, data, leader=leader, now=now)
         if verdict is not None:
@@ -443,7 +444,7 @@ class SnapshotReceiver:
         self._thread.start()
 
     def _finish(self, identity: bytes, envelope: Envelope, piece: Piece) -> None:
-        """In the thread."""
+        """Verify and restore the checkpoint in the install thread, and wake the loop, which calls `installed`."""
         machine: Machine | None = None
         reason: Exception | None = None
         try:
@@ -458,7 +459,10 @@ class SnapshotReceiver:
         self._notify()
 
     def installed(self) -> Installed | None:
-        """The transfer that has just become complete, once."""
+        """If `_finish` has ended, answer the sender and return the restored checkpoint, once. Otherwise return None.
+
+        The result is also None if the checkpoint was invalid. The caller installs it in the replica.
+        """
         if self._result is None:
             return None
         identity, envelope, piece, machine = self._result

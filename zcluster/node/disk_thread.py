@@ -53,6 +53,7 @@ class DiskThread:
 
 
 def _attempt(job: Callable[[], T], done: Callable[[T | StorageError], None]) -> Callback:
+    """Run `job` in the disk thread, and return the call that passes its outcome on in the event loop."""
     try:
         return partial(done, job())
     except StorageError as error:

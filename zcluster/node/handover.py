@@ -77,7 +77,7 @@ class HandoverPolicy:
         return None
 
     def disk_stuck(self, core: Consensus, since: Nanoseconds, now: Nanoseconds) -> bool:
-        """Nothing that was submitted has become durable since then.
+        """Hand the leadership over if no write has become durable here since `since`, while the others commit.
 
         Returns:
             Whether leadership is being handed over because of that.
@@ -91,7 +91,7 @@ class HandoverPolicy:
         return _transfer(core, NO_REPLICA, now)
 
     def files_fail(self, core: Consensus, now: Nanoseconds) -> bool:
-        """The replica has stopped applying, because it cannot write its files.
+        """Hand the leadership over because owned files cannot be written, at most once in LAG_REST.
 
         Returns:
             As `disk_stuck`.
@@ -102,7 +102,7 @@ class HandoverPolicy:
         return _transfer(core, NO_REPLICA, now)
 
     def lagged(self, core: Consensus, span: Nanoseconds, now: Nanoseconds) -> bool:
-        """A turn of the loop took `span`, or came so much too late.
+        """Record a turn that took `span`, and hand the leadership over after LAGS slow ones within LAGS_WITHIN.
 
         Returns:
             As `disk_stuck`.
@@ -119,7 +119,10 @@ class HandoverPolicy:
 
     # -- preference ---------------------------------------------------------------------------------------------------
     def prefer(self, preferred: ReplicaId) -> None:
-        """As `preferred` above. A node whose disk was wiped, or that was removed and came back, is another replica."""
+        """Set the replica that should lead. 0, or this replica's own id, means that there is none to hand over to.
+
+        The id can change: a node whose disk was wiped, or that was removed and came back, is another replica.
+        """
         self._preferred = preferred if preferred != self._me else NO_REPLICA
 
     def next_deadline(self, core: Consensus) -> Nanoseconds:
@@ -159,6 +162,7 @@ class HandoverPolicy:
 
 
 def _transfer(core: Consensus, to: ReplicaId, now: Nanoseconds) -> bool:
+    """Start a transfer to `to` (0: the most up-to-date voter). Return False if consensus refuses it."""
     try:
         core.transfer_leadership(to, now)
     except (NotLeader, InvalidInput, Busy):

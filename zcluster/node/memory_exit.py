@@ -40,7 +40,10 @@ def _has_headroom() -> bool:
 
 
 class MemoryExit:
-    """Prepared while there still is memory. `error_file`: see `status.Failure`."""
+    """Ends the process after a failed allocation. Create it early, while there is memory for its message.
+
+    For `error_file`, see `status.Failure`.
+    """
 
     def __init__(self, error_file: Path) -> None:
         self._path = bytes(error_file)
@@ -58,6 +61,7 @@ class MemoryExit:
         threading.excepthook = check
 
     def exit(self) -> NoReturn:
+        """Write the reason to the error file and to standard error, and end the process without any clean-up."""
         try:
             with suppress(OSError):
                 os.write(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), self._text)

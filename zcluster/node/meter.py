@@ -88,6 +88,7 @@ class Meter:
         self._before = applied if leading else None
 
     def describe(self, machine: Machine) -> dict[str, Any]:
+        """Add the machine's operations since the last call to the totals, and return all counters."""
         if self._before is not None:
             self.leads(True, machine)
         figures = machine.figures()

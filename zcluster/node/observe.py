@@ -117,11 +117,13 @@ class EventRecorder:
         }
 
     def started(self, incarnation: int, damage: str | None) -> None:
+        """Record the start of this process, and note whether it begins with a repair."""
         status = self._replica.core.status()
         self._repairing = status.repair
         self.record("replica_started", incarnation=incarnation, last_index=status.last_index, damage=damage)
 
     def exited(self, peer: ReplicaId, now: Nanoseconds) -> None:
+        """Record that a peer's process has exited, and keep the time for the event of a takeover from it."""
         self._exited[peer] = now
         self.record("peer_exited", peer=self._name(peer))
 

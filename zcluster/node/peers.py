@@ -42,7 +42,7 @@ class AddressBook:
         self._members: frozenset[ReplicaId] = frozenset()
 
     def expect(self, configuration: Configuration) -> None:
-        """These are the members from now on."""
+        """Set the members, and make `refresh` due at once if the description lacks one of them."""
         self._members = frozenset((*configuration.voters, *configuration.learners))
         self.refresh_at = NEVER if self._all_known() else 0
 
@@ -81,7 +81,7 @@ class DeathWatch:
         self._reported: set[tuple[ReplicaId, int]] = set()
 
     def watch(self, envelope: Envelope) -> bool:
-        """Called for each message; True when this is a newer incarnation, now watched."""
+        """Watch the sender's process if the message is the first of a newer incarnation, and return whether it is."""
         known = self._watched.get(envelope.sender)
         if known is not None:
             if envelope.incarnation <= known[0]:
@@ -183,6 +183,7 @@ class InjectedFaults(Generic[MessageT]):
         return {"faults_lost": faults.lost, "faults_delayed": faults.delayed, "faults_doubled": faults.duplicated}
 
     def close(self) -> None:
+        """Stop watching the peers' processes. The rules stay, so `order` uses this to rebuild the watches."""
         for watch in self._watches.values():
             watch.close()
         self._watches.clear()

@@ -463,6 +463,7 @@ class Replica:
             self._out.refuse(waiter, error)
 
     def peer_message(self, sender: ReplicaId, incarnation: int, message: AnyMessage, now: Nanoseconds) -> None:
+        """Pass a peer's message to consensus. A death that it reports counts only if the system confirms it."""
         certificate = getattr(message, "certificate", None)
         if certificate is not None and self._verify_death(*certificate):
             self.core.peer_lost(certificate[0], certificate[1], now)
@@ -513,6 +514,7 @@ class Replica:
         self.core.peer_lost(replica, incarnation, now)
 
     def deadline(self, now: Nanoseconds) -> None:
+        """Run the timers of consensus, and hand over to the preferred leader if that is due."""
         self.core.deadline(now)
         if self._handover.maybe_hand_over(self.core, now):
             self._out.hands_over = "preferred_leader", "the preferred leader has caught up"
@@ -625,6 +627,7 @@ class Replica:
         return out
 
     def _advance(self, now: Nanoseconds, wall_ms: int) -> None:
+        """Do the first half of a turn: apply what is due, propose the waiting writes, and start read barriers."""
         self.now = now
         core, reads, digests = self.core, self._reads, self.digests
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
@@ -745,6 +748,7 @@ class Replica:
         return self.core.ready(may_apply=self._committed_bytes < APPLY_TURNS_AHEAD * self._apply_bytes)
 
     def _take_ready(self, ready: Ready, machine: Machine | None, installed: SnapshotMeta | None) -> None:
+        """Turn one `Ready` of the core into effects, queue or apply its committed entries, and settle its barriers."""
         out = self._out
         if ready.configuration is not None:
             out.configuration = ready.configuration
@@ -903,11 +907,13 @@ class Replica:
         self.checkpoints.awaited = True  # there is no digest while one is written
 
     def _take_transfer(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
+        """Start handing the leadership over, and answer at once, without waiting for the outcome."""
         target = decode_number(body, "a request to hand leadership over")
         self.core.transfer_leadership(target, now)
         self._out.result(waiter, [True])
 
     def _take_membership(self, waiter: Waiter, body: bytes) -> None:
+        """Queue a membership request behind a read barrier. `_answer_read` then answers it or queues the change."""
         asked = decode_membership(body)
         self.check_leader()
         self._check_room_for_reads()
@@ -940,6 +946,7 @@ class Replica:
                 self._drain(None, None)
 
     def _finish_duties(self, wall_ms: int) -> None:
+        """Run a leader's last duties and every duty's `end_turn`. After a step down, redirect parked requests."""
         if self.core.is_leader:
             self._on_duty = True
             self._run_duties(Stage.LAST, wall_ms)
@@ -995,6 +1002,7 @@ class Replica:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _checkpoint(self, now: Nanoseconds) -> None:
+        """Start a checkpoint unless the machine is busy. If there is nothing to write, answer with the last one."""
         if self.applied.machine.is_merging or self._unfinished:
             return
         if not self.capture_now(now):  # nothing new to write
@@ -1002,6 +1010,7 @@ class Replica:
                 self._out.result(waiter, [self.checkpoints.index])
 
     def _checkpoint_complete(self, meta: SnapshotMeta) -> None:
+        """Record a durable checkpoint, written or received, and let the loop trim the log and old checkpoints."""
         if self.checkpoints.complete(meta):
             self._out.compacted = meta
             self.core.compacted(meta)

@@ -47,7 +47,7 @@ def decode(decoder: Callable[[bytes], T], body: bytes, what: str) -> T:
     """Decode a request's body.
 
     Raises:
-        InvalidInput: The input is invalid. The message says that `what` was expected.
+        InvalidInput: The body is malformed. The message says that `what` was expected.
     """
     try:
         return decoder(body)
@@ -197,15 +197,15 @@ def is_done(change: MembershipRequest | ConfigChange, configuration: Configurati
 
 
 def propose_change(core: Consensus, request: MembershipRequest, committed: Configuration, now: Nanoseconds) -> Index:
-    """Put the change into the log of a leader; one that is to go hands its leadership over instead, first.
+    """Propose a membership change and return its index. A leader that is to be removed starts a handover instead.
 
     A leader may remove itself (thesis §4.2.2), but then the service stops between the commit of that and the election;
     a transfer takes a few milliseconds.
 
     Raises:
         NotLeader: This replica is not the leader.
-        Busy: The request cannot be accepted now; retry later.
-        InvalidInput: The input is invalid.
+        Busy: The request is outdated, the leader must hand over first, or consensus cannot take the change yet.
+        InvalidInput: The change does not fit the members, such as the removal of the last voter.
     """
     if request.at is not None and request.at != committed.index:
         raise Busy(f"the configuration has changed meanwhile, at {committed.index}; retry", code="outdated")
@@ -275,7 +275,7 @@ class Proposals:
         return self._waiting.pop(index, None)
 
     def forget(self, index: Index) -> None:
-        """A checkpoint covers everything up to `index`: what became of it cannot be known here."""
+        """Drop the proposals up to `index` unanswered: a received checkpoint has hidden their outcome."""
         for covered in [i for i in self._waiting if i <= index]:
             del self._waiting[covered]
 
@@ -358,6 +358,7 @@ class Reads:
         return refused
 
     def confirmed(self, token: int, index: Index) -> None:
+        """Let the reads of a confirmed barrier wait until `index` is applied."""
         self._indexed.append((index, self._barriers.pop(token)))
 
     def failed(self, token: int) -> list[Read]:

@@ -236,6 +236,7 @@ class Server:
         self._close()
 
     def _refresh_addresses(self) -> None:
+        """Reread the cluster's description, connect to its nodes, and update the preferred leader."""
         try:
             if self._addresses.refresh(monotonic()):
                 self._connections.connect(self._spec)
@@ -380,7 +381,7 @@ class Server:
         """Tell the replica what has become durable.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The log writer has failed to write or sync.
         """
         completion = self._writer.completed()
         if completion.seq != self._persisted_seq:
@@ -392,6 +393,10 @@ class Server:
         return completion
 
     def _feed(self, now: Nanoseconds, peer_messages: Any, requests: Any) -> None:
+        """Give the replica this turn's inputs: disk results, messages, requests, deaths and checkpoint transfers.
+
+        Requests for the status, for a check of files and for network faults are answered here instead.
+        """
         replica = self.replica
         completion = self._take_completion(now)
         self._log_reads.deliver()
@@ -472,6 +477,7 @@ class Server:
         self._recorder.record("hands_over", code=code, why=why)
 
     def _carry_out(self, out: Effects) -> None:
+        """Carry out a turn's effects, after reporting a handover and looking up the addresses of new members."""
         if out.hands_over is not None:
             self._report_handover(*out.hands_over)
         if out.configuration is not None:
@@ -532,6 +538,7 @@ class Server:
         self.replica.loaded(load, result)
 
     def trim_log(self) -> None:
+        """Have old checkpoints and the log behind them deleted in the background, and tell the file sweeper."""
         self._files.checkpoint_added()
         keeps_from = self.replica.core.keeps_from
         self._writer.trim(lambda: min(self._prune(), keeps_from))

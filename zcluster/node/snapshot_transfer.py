@@ -99,7 +99,7 @@ class Outgoing:
         """Return the next piece, until `sent` is called; None while the window is full or all is sent.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The checkpoint file cannot be read.
         """
         if self._sent >= self._file.size or self._sent - self._answered >= WINDOW * self._chunk_bytes:
             return None
@@ -110,7 +110,7 @@ class Outgoing:
         self._sent += size_bytes
 
     def answered(self, reply: PieceReply, now: Nanoseconds) -> bool | None:
-        """True: the follower has it all. False: refused. None: still going."""
+        """Take the follower's reply. Return True if it has everything, False if the transfer has failed, else None."""
         if (reply.index, reply.epoch) != (self._file.meta.index, self._file.meta.epoch):
             return None
         self.heard = now
@@ -131,7 +131,7 @@ class Outgoing:
 def open_outgoing(
     disk: Disk, checkpoints: Path, meta: SnapshotMeta, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES
 ) -> Outgoing | None:
-    """None: that checkpoint is not here any more, or cannot be read."""
+    """Open the checkpoint that `meta` names for sending. Return None if it is gone or cannot be read."""
     for info in list_checkpoints(disk, checkpoints):
         if (info.index, info.epoch) == (meta.index, meta.epoch):
             break

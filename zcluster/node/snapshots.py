@@ -139,7 +139,7 @@ class Checkpoints:
         self.due = NEVER
 
     def complete(self, meta: SnapshotMeta) -> bool:
-        """A checkpoint at `meta` is durable, written here or received. False: there is a newer one."""
+        """Record a durable checkpoint, written here or received. Return False unless it is newer than the last."""
         if meta.index <= self.index and self.index:
             self._repeats += meta.index == self.index
             return False
@@ -198,7 +198,7 @@ class Digests:
         self.waiters: list[tuple[Waiter, Index]] = []
 
     def marked(self, index: Index, *, free: bool) -> bool:
-        """A mark was applied. `free`: no other capture is under way.
+        """Record that a mark was applied at `index`. `free` says that no other capture is under way.
 
         Returns:
             Whether the state is to be frozen now.
@@ -210,7 +210,7 @@ class Digests:
         return False
 
     def done(self, index: Index, digest: str | None) -> None:
-        """None: it was given up."""
+        """Record the digest at `index`, or None if it was abandoned."""
         if self.running == index:
             self.running = None
         self._learn(index, digest)
@@ -239,7 +239,7 @@ class Digests:
         return self.due if applied_total > self._applied else NEVER
 
     def wants_mark(self, applied_total: int, now: Nanoseconds) -> bool:
-        """True once each interval. `applied_total`: frames applied so far, marks included."""
+        """Return whether a mark is due, and if so start the next interval. `applied_total` counts marks too."""
         if now < self.next_deadline(applied_total):
             return False
         self.due = now + self._interval
@@ -316,11 +316,12 @@ class SnapshotPump:
             self._digested(index, digest)
 
     def abort(self) -> None:
-        """A checkpoint that is not complete is none."""
+        """Abandon the checkpoint that is being written, without calling `written`. The server does this at its end."""
         if self._capture is not None:
             self._capture[2].abort()
 
     def _pump_checkpoint(self, hurry: bool, spread: bool) -> bool:
+        """Feed the writing thread, or report its result once it has ended. Return as `pump` does."""
         assert self._capture is not None
         meta, chunks, background = self._capture
         error: Exception | None = None
@@ -340,6 +341,7 @@ class SnapshotPump:
         return True
 
     def _feed(self, chunks: Iterator[bytes], background: BackgroundCheckpoint, hurry: bool, spread: bool) -> bool:
+        """Pass the next chunks to the writing thread except during a pause, and set `due`. Return as `pump` does."""
         began, before = self._clock(), self._bytes
         logged = self._logged() - self._logged_before
         owed = logged // LOG_PER_CHECKPOINT

@@ -166,7 +166,7 @@ def take_incarnation(writer: PumpedWriter, wait: Callable[[], None], recovered: 
     """Make a new incarnation durable before any message uses it. `wait` blocks until the writer has progressed.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: The log cannot be written or synced.
     """
     incarnation = recovered.incarnation + 1
     writer.submit(WriteBatch(seq=0, incarnation=incarnation, hard_state=hard_state(recovered)))

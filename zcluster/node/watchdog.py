@@ -27,7 +27,7 @@ QUIET_TICKS: Final = 20  # without a sync: back to sleep
 
 
 class StallWatchdog:
-    """The thread that stands by.
+    """A thread that runs the loop's turns while the loop's own thread is stalled inside `cover`.
 
     Args:
         turn: one turn of the loop; may block until something happens or `wake` is called.
@@ -83,7 +83,7 @@ class StallWatchdog:
             self._watch()
 
     def _watch(self) -> None:
-        """Look at every tick until there has been nothing to look at for a while."""
+        """Check for a stall at every tick, and cover it. Return after QUIET_TICKS ticks without a call of `cover`."""
         quiet, seen = 0, -1
         while not self._closed.wait(TICK_S):
             with self._lock:
@@ -104,6 +104,7 @@ class StallWatchdog:
                 self._take_turns()
 
     def _take_turns(self) -> None:
+        """Run the loop in this thread until the stalled action has returned. Keep any exception for `cover`."""
         self.covered += 1
         try:
             while True:

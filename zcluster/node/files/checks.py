@@ -80,12 +80,14 @@ class Checks:
             self._local.measure()
 
     def _judge(self, file: OwnedFile, error: StorageError | None) -> None:
+        """Pass the result of reading a whole file on to `Repairs`, which starts or ends its repair."""
         if error is None:
             self._repairs.note_intact(file)
         else:
             self._repairs.note_damage(file, error)
 
     def _check_next(self, number: int, files: list[OwnedFile]) -> None:
+        """Read the last of `files`, and continue from its callback until none is left or the check is evicted."""
         check = self._checks.get(number)
         if check is None or not files:
             return

@@ -58,6 +58,7 @@ class UnwrittenFiles:
                 self._count(file.size_bytes)
 
     def written(self, file: OwnedFile) -> None:
+        """Release the content of a file that is durable now, and clear `failure`."""
         self.failure = None
         if self.parts.pop(file, None) is not None:
             self._count(-file.size_bytes)

@@ -186,6 +186,7 @@ class Fetcher:
         self._ask_next_peer(fetch, now)
 
     def _ask_next_peer(self, fetch: _Fetch, now: Nanoseconds) -> None:
+        """Request the current piece from the next peer. If none is left, retry the file later and call `failed`."""
         if fetch.untried:
             fetch.peer, fetch.due = fetch.untried.pop(0), now + ANSWER_WITHIN
             self._send(fetch.peer, fetch.request)

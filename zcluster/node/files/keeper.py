@@ -69,6 +69,7 @@ class NodeFiles:
         return min(self._repairs.next_deadline(), *timers)
 
     def turn(self, now: Nanoseconds) -> None:
+        """Do what is due: repairs, another attempt at failed writes, a sweep, a scrub, and measuring free space."""
         self._repairs.turn(now)
         if now >= self._rewrite_at:
             rewrites, self._rewrites, self._rewrite_at = self._rewrites, [], NEVER
@@ -140,10 +141,12 @@ class NodeFiles:
         }
 
     def _begin_upkeep(self) -> None:
+        """Turn on the timers of `due`, and schedule the background reading of files."""
         self._in_use = True
         self._checks.begin_scrubbing()
 
     def _compared(self, lacking: list[OwnedFile] | StorageError) -> None:
+        """Start repairing the files that `start` has found missing."""
         if not isinstance(lacking, StorageError):  # else scrubbing will find them
             self._repairs.note_missing(lacking)
 
@@ -151,6 +154,7 @@ class NodeFiles:
         self._local.write(new, partial(self._written, new))
 
     def _written(self, new: NewFile, error: StorageError | None) -> None:
+        """Tell the replica the outcome of a write. Retry a failed one later; sweep if the file was dropped."""
         now = self._local.loop.now()
         if error is not None:
             self._rewrites.append(new)

@@ -132,6 +132,7 @@ class LocalFiles:
             self.measure_at = self.loop.now() + MEASURE_EVERY
 
     def _failed(self, file: OwnedFile, error: StorageError) -> None:
+        """Record a failed write, report it unless the previous one failed too, and make `measure` due at once."""
         if self.failure is None:
             self.loop.report("file_failed", file=file_name(file), error=type(error).__name__, reason=str(error))
         self.failure, self.measure_at = str(error), 0

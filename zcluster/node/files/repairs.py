@@ -76,6 +76,7 @@ class Repairs:
         return min(self.fetcher.next_deadline(), waits_until, self._transfer.until if self._transfer else NEVER)
 
     def turn(self, now: Nanoseconds) -> None:
+        """Run the fetcher, answer BUSY to reads that have waited too long, and end or forget an overdue transfer."""
         self.fetcher.turn(now)
         while self._waiting and now >= self._waiting[0][0]:
             read = self._waiting.popleft()[1]
@@ -109,6 +110,7 @@ class Repairs:
             reply(FileReply(request, ABSENT), b"")
 
     def _answer(self, read: FileRead, body: bytes | StorageError) -> None:
+        """Send the result of a read. If its file is damaged, fetch that first and let the read wait."""
         if not isinstance(body, StorageError):
             self._send(read.waiter, wire.RESULT, body)
         elif self.note_damage(read.file, body):
@@ -174,9 +176,11 @@ class Repairs:
             self._advance_transfer()
 
     def _store(self, new: NewFile) -> None:
+        """Write a file that the fetcher has received, setting a damaged copy aside."""
         self._local.write(new, partial(self._stored, new.file), replace=new.file in self.damaged)
 
     def _stored(self, file: OwnedFile, error: StorageError | None) -> None:
+        """End the repair or transfer of a fetched file once it is written. After an error, fetch it again later."""
         if error is not None:
             self.fetcher.retry(file, self._loop.now() + RETRY_AFTER)
             return
@@ -186,6 +190,7 @@ class Repairs:
             self._advance_transfer(without=file)
 
     def _repaired(self, file: OwnedFile) -> None:
+        """Clear the marks of damage from a file, and run its waiting reads again."""
         self.lost.discard(file)
         if self.damaged.pop(file, None) is not None:
             self._loop.report("file_repaired", file=file_name(file))
@@ -205,6 +210,7 @@ class Repairs:
             self.fetcher.forget(file)
 
     def _checked_again(self, file: OwnedFile, is_lost: bool, error: StorageError | None) -> None:
+        """Take the result of rereading a damaged file. If no copy is intact, mark it lost and fail its reads."""
         if file not in self.damaged:
             return
         if error is None:
@@ -227,6 +233,7 @@ class Repairs:
         return self._transfer.files if self._transfer is not None else ()
 
     def begin_transfer(self, transfer: Transfer, sender: ReplicaId) -> None:
+        """Replace the current transfer, and fetch those of its files that are not on disk, from `sender` first."""
         self.end_transfer()
         self._transfer, self.fetcher.source = transfer, sender
 
@@ -240,6 +247,7 @@ class Repairs:
         self._local.writer.submit(partial(self._local.directory.lacking, transfer.files), compared)
 
     def end_transfer(self) -> None:
+        """Stop fetching for the current transfer. Its files are safe from sweeps for another TRANSFER_KEPT."""
         transfer = self._transfer
         if transfer is not None and not transfer.has_ended:
             transfer.has_ended, transfer.until = True, self._loop.now() + TRANSFER_KEPT
@@ -248,6 +256,7 @@ class Repairs:
             transfer.lacking.clear()
 
     def _advance_transfer(self, without: OwnedFile | None = None) -> None:
+        """Strike `without` from the lacking files, then report progress, or call `ready` if none is left."""
         transfer, now = self._transfer, self._loop.now()
         assert transfer is not None
         if without is not None:

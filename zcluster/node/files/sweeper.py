@@ -35,6 +35,7 @@ class Sweeper:
         self.due = min(self.due, self._local.loop.now() + delay)
 
     def checkpoint_added(self) -> None:
+        """Sweep soon if a sweep is planned or running, because the new checkpoint may have released files."""
         if self.due != NEVER or self._sweeping:
             self.sweep_within(SOON)
 
@@ -54,6 +55,10 @@ class Sweeper:
         local.writer.submit(job, partial(self._swept, spared=not in_transit <= named))
 
     def _swept(self, swept: Swept | StorageError, *, spared: bool) -> None:
+        """Plan another sweep if files are left, and ask for a checkpoint if only old checkpoints keep some.
+
+        `spared` says that files which the state does not name were kept for a checkpoint or a transfer.
+        """
         self._sweeping = False
         if isinstance(swept, StorageError) or spared or swept.left:
             self.sweep_within(LATER)

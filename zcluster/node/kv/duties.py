@@ -153,6 +153,7 @@ class LeaseExpiry(LeaderDuty[KvStore]):
         return Work([OwnProposal(frame, on_proposed)])
 
     def end_turn(self, replica: ReplicaView) -> None:
+        """On a leader, pass the inherited leases to the clock once the old log is applied, and note the next turn."""
         term = replica.leading_term
         if term is None:
             return
@@ -188,6 +189,7 @@ class LeaseExpiry(LeaderDuty[KvStore]):
         return {"leases": len(leases.ttls), "ttl_keys": leases.ttl_key_count, "lease_keys": leases.largest_key_count()}
 
     def _keep_alive(self, replica: ReplicaView, waiter: Waiter, asked: list[int]) -> Reply:
+        """Renew the leases after the read barrier, and reply which are alive; BUSY if one is ending or idle."""
         if replica.version < WATCHES_SINCE:
             return _too_old(waiter, replica.version)
         alive = self.clock.keep(self.service.leases, asked, replica.now)
@@ -303,6 +305,7 @@ class WatchDuty(LeaderDuty[KvStore]):
         return {"watches": len(self.watches.asked)}
 
     def _begin(self, replica: ReplicaView, watch: WatchRequest) -> Reply | None:
+        """Park a watch and return None, or return its refusal: the cluster is too old, or has too many watches."""
         if replica.version < _version_for(watch):
             return _too_old(watch.waiter, replica.version)
         if self.watches.ask(watch):

@@ -283,12 +283,14 @@ class LeaseClock:
             self._count(leases, key, end)
 
     def _count(self, leases: Leases, lease: LeaseId, end: Nanoseconds) -> None:
+        """Set the time at which a lease or key ends, and list it again if that is earlier than before."""
         if end < self._ends.get(lease, NEVER):
             self._stand(lease, end)
         self._known[lease] = leases.ttls[lease]
         self._ends[lease] = end
 
     def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
+        """Start counting the ttls granted since the last call, and rebuild the lists if most entries are obsolete."""
         known = self._known
         ends = self._ends
         for lease, ttl_ms, serial in leases.since(self._grants):
@@ -309,6 +311,7 @@ class LeaseClock:
             self._place_all()
 
     def _place_all(self) -> None:
+        """Rebuild the lists from `_ends`, with one entry for each lease."""
         lists: dict[int, list[LeaseId]] = {}
         for lease, end in self._ends.items():
             tick = _tick(end)
@@ -322,6 +325,7 @@ class LeaseClock:
         self._standing = len(self._ends)
 
     def _stand(self, lease: LeaseId, end: Nanoseconds) -> None:
+        """Add a lease to the list of the first tick at or after `end`. An entry in another list stays there."""
         tick = _tick(end)
         self._standing += 1
         if tick in self._lists:

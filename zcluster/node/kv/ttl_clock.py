@@ -67,4 +67,5 @@ class TtlClock:
         return [wire.OP_TICK, self._clock_ms, self._proposed_ms, leases.starts]
 
     def proposed(self, index: Index) -> None:
+        """Record the log index of the tick. No other one is due until `follow` has seen that index applied."""
         self._proposed_at, self.due = index, NEVER

@@ -87,7 +87,7 @@ def decode_watch(waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Wa
     """Decode the body of a WATCH or WATCH_PREVIOUS request.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The body is malformed, or its revision is negative.
     """
     try:
         asked = _decode(body)
@@ -104,7 +104,7 @@ def decode_unwatch(body: bytes) -> list[tuple[int, int]]:
     """Decode the body of an UNWATCH request: (number, its last request) of each watch.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The body is not a list of such pairs.
     """
     try:
         return _decode_closed(body)
@@ -219,6 +219,7 @@ class Watches:
             self._remove(watch)
 
     def drop_silent(self, now: Nanoseconds) -> None:
+        """End, without an answer, the watches whose last request is at least SILENT_MAX old."""
         while self.asked and now - (oldest := next(iter(self.asked.values()))).asked_at >= SILENT_MAX:
             self._remove(oldest)
 
@@ -296,6 +297,7 @@ class Watches:
             feed.limit(history)
 
     def _limit_memory(self, history: History) -> None:
+        """Above FEEDS_BYTES_MAX, drop the changes that have left the history from the largest feeds first."""
         feeds = [feed for feed in self._audiences if feed.puts]
         excess = sum(feed.memory_bytes for feed in feeds) - FEEDS_BYTES_MAX
         if excess <= 0:
@@ -355,6 +357,7 @@ class Watches:
         self._serve_arrived()
 
     def _begin_backfill(self, watches: list[WatchRequest]) -> _Backfill:
+        """Prepare a backfill for those of `watches` that are unanswered and that the trail reaches back to."""
         wanted: dict[Feed, int] = {}
         first = self._trail.first
         for watch in watches:
