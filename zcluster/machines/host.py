@@ -95,6 +95,10 @@ class SessionMachine:
         return frame
 
     def _apply_frame(self, data: bytes) -> bytes:
+        """Apply one frame unless it is refused or a duplicate, and return its encoded answer.
+
+        A frame with id 0 needs no session: it is a mark, a registration, or a leader's own operations.
+        """
         if len(data) > FRAME_BYTES_MAX:
             return _TOO_LONG
         frame = self._decode(data)
@@ -131,6 +135,7 @@ class SessionMachine:
             self._begin(version)
 
     def _begin(self, version: int) -> None:
+        """Put a cluster version in force, also after a restore."""
         self.version = version
 
     def figures(self) -> Figures:
@@ -169,6 +174,7 @@ class ServiceHost(SessionMachine):
         self._host(first, others)
 
     def _host(self, first: FirstService, others: Sequence[Service]) -> None:
+        """Adopt these services, at the start or after a restore, and set up the routing of their operations."""
         self.services = {service.name: service for service in (first, *others)}
         if len(self.services) <= len(others):
             raise ValueError("a service is registered twice; remove one of the registrations")

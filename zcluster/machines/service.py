@@ -114,6 +114,7 @@ class Journal:
         self._is_open = True
 
     def end(self, *, committed: bool) -> None:
+        """Close the transaction: run the deferred work if it has committed, or else the undos in reverse order."""
         self._is_open = False
         if self._undos or self._deferred:
             actions = self._deferred if committed else self._undos[::-1]

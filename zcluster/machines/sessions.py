@@ -135,6 +135,7 @@ class Sessions:
             self._evict()
 
     def _touch(self, session_id: int, session: Session) -> Session:
+        """Mark a session as just used, and return it; a copy takes its place if a capture may still refer to it."""
         if session.era != self._era:
             session = self._table[session_id] = self._copy(session)
         session.last_ms = self.now_ms
@@ -189,7 +190,7 @@ class Sessions:
         A session with many results continues in the next row.
 
         Raises:
-            ValueError: The data is malformed.
+            ValueError: A row has the wrong shape or types, or a session or nonce occurs twice.
         """
         for session_id, nonce, last_ms, floor, pairs in rows:
             if not all(type(number) is int for number in (session_id, nonce, last_ms, floor)):

@@ -42,9 +42,11 @@ class ExpiryOperations:
         return self._state.leases.grant(op[1], op[2])
 
     def _no_more_leases(self) -> list[Any] | None:
+        """Return the error result if the limit allows no further lease, or else None."""
         return self._no_more(self._state.leases.lease_count, "leases")
 
     def _no_more_ttls(self) -> list[Any] | None:
+        """Return the error result if the limit allows no further key with a ttl, or else None."""
         count = self._state.leases.ttl_key_count
         if self._state.version < LIMITS_SINCE:
             return self._no_more(count, "keys with a ttl")
@@ -113,6 +115,7 @@ class ExpiryOperations:
             self._state.leases.limit(key, ttl_ms, self._state.leases.starts)
 
     def increment_ttl(self, op: list[Any]) -> Any:
+        """Increment a counter, and give it the ttl only if it has neither a ttl nor a lease yet."""
         if list(map(type, op)) != [int, str, int, int] or not _is_ttl(op[3]):
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         untied = op[1] not in self._state.leases.owner
@@ -161,6 +164,7 @@ class ExpiryOperations:
         return None
 
     def mark_lease(self, op: list[Any]) -> Any:
+        """Mark a lease as idle (OP_IDLE), or remove that mark and restart its ttl (OP_RESUME)."""
         if list(map(type, op)) != [int] * 2:
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         if op[0] == OP_IDLE:

@@ -193,8 +193,8 @@ class History:
         """Load one of `capture`'s lists. The first one sets the start of the history.
 
         Raises:
-            ValueError: The data is malformed.
-            TypeError: The data is malformed.
+            ValueError: The changes are malformed, or do not continue those loaded before.
+            TypeError: `rows` is not a list.
         """
         first, *changes = rows
         if changes and type(changes[-1]) is list:

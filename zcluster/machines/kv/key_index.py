@@ -150,6 +150,7 @@ class KeyIndex:
                 self._mark(bucket)
 
     def _forget(self, keys: list[str]) -> None:
+        """Count deleted keys against their buckets, and queue a mostly deleted bucket for `_tidy`, which drops them."""
         for key in keys:
             if self._exists(key):
                 continue  # it is back

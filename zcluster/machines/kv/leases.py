@@ -181,10 +181,12 @@ class Leases:
 
     # -- for transactions that fail -----------------------------------------------------------------------------------
     def tie_of(self, key: str) -> Tie:
+        """Return how a key expires, in the form that `tie_again` restores, or None if it does not expire."""
         lease = self.owner.get(key)
         return None if lease is None else (lease, self.ttls.get(key), self.deadlines.get(key))
 
     def tie_again(self, key: str, tie: Tie) -> None:
+        """Give a key back the lease or ttl that `tie_of` reported, or none, when a transaction is rolled back."""
         self.release(key)
         if tie is None:
             return
@@ -206,9 +208,9 @@ class Leases:
         """Load one of `capture`'s lists.
 
         Raises:
-            ValueError: The data is malformed.
-            TypeError: The data is malformed.
-            KeyError: The data is malformed.
+            ValueError: A row's ttl, serial or deadline is not a number.
+            TypeError: A row has the wrong length or types.
+            KeyError: A key names a lease that has not been loaded.
         """
         for row in rows:
             if len(row) != 2:

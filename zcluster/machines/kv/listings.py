@@ -287,6 +287,7 @@ class RangeOperations:
         return error or len(keys)
 
     def _delete_slice(self, prefix: str) -> int:
+        """Delete the next slice of keys with a prefix. Raise Unfinished until the last one, then return the total."""
         deleted, after = self._deletion or Deletion()
         slice_keys = self._state.limits.delete_slice
         self._map.index_new_keys()
@@ -311,7 +312,7 @@ class RangeOperations:
         raise Unfinished
 
     def _delete_all(self, keys: list[str], stored: list[bytes]) -> None:
-        """Delete keys that exist, as `_change` would, column by column, but leave the index to the caller."""
+        """Delete keys that exist, as `StoreState.change` would, column by column, but leave the index to the caller."""
         if self._state.scans:
             for key, old in zip(keys, stored, strict=True):
                 self._state.scans.preserve(key, old, deleted=True)

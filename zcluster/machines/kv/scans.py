@@ -96,6 +96,7 @@ class Scans(dict[tuple[int, int], Scan]):
                 scan.preserve(key, stored, deleted=deleted)
 
     def close_idle(self, log_time_ms: int) -> None:
+        """Close the scans that have been idle for over IDLE_MS_MAX, and start the idle time of those just used."""
         for name, scan in list(self.items()):
             if scan.idle_since_ms is None:
                 scan.idle_since_ms = log_time_ms

@@ -48,9 +48,9 @@ def read_sections(version: int, sections: Iterator[Section], new_history: Callab
     """Read the sections of a checkpoint of this cluster version.
 
     Raises:
-        ValueError: The data is malformed.
-        TypeError: The data is malformed.
-        KeyError: The data is malformed.
+        ValueError: A section is malformed or of an unknown kind, or pairs or changes are missing.
+        TypeError: A section's content has the wrong type.
+        KeyError: A key names a lease that the checkpoint does not have.
     """
     leases = Leases()
     revision, quota_bytes, leases.clock_ms, leases.starts, numbers = next(sections).content
@@ -94,7 +94,7 @@ def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:
     A node may have to read a million pairs before it serves again, so no Python code runs for each pair.
 
     Raises:
-        ValueError: The data is malformed.
+        ValueError: A value or its revision is missing, or a key or value has the wrong type.
     """
     keys, values = chunk[::2], chunk[1::2]
     if len(keys) != len(values):

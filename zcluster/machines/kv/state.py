@@ -192,6 +192,7 @@ class StoreState:
         return self.usage.refusal(len(key) + len(value) + KEY_BYTES - size_of(key, self.map.stored(key)), self.version)
 
     def too_large(self, key: str, value: bytes) -> list[Any] | None:
+        """Return the error result if the key or the value exceeds its size limit, or else None."""
         if len(key) > self.short_key:
             size_bytes = len(key.encode())
             if size_bytes > self.key_bytes_max:
