@@ -97,7 +97,7 @@ def process_context() -> zmq.Context[zmq.Socket[bytes]]:
     """Return this process's ZeroMQ context.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: There are too few free descriptors or threads to create it.
     """
     pid = os.getpid()
     context = _contexts.get(pid)
@@ -117,7 +117,7 @@ def connect_dealer(
     """Return a connected DEALER socket of this process's context.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
     """
     try:
         return make_socket(
@@ -191,7 +191,7 @@ class SocketSet:
         """Connect a key, closing its previous connection.
 
         Raises:
-            LimitReached: A limit of the operating system or of the cluster was reached.
+            LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
             zmq.ZMQError: A ZeroMQ call failed.
         """
         self.remove(key)
@@ -207,7 +207,7 @@ class SocketSet:
         """Receive datagrams at `endpoint` under this key.
 
         Raises:
-            OSError: A system call failed.
+            OSError: No descriptor is free, or the address is in use.
         """
         receiver = self._receivers[key] = DatagramReceiver(endpoint)
         self._register(key, receiver.fileno())
@@ -282,6 +282,7 @@ class SocketSet:
             self._offer_datagrams(key)
 
     def _offer_datagrams(self, key: int) -> None:
+        """Open a datagram link for a key and offer it to the server. Do nothing if that is not possible."""
         try:
             link = DatagramLink(self._endpoints[key])
         except OSError:  # older nodes, and nodes reached by tcp, take no datagrams
@@ -535,7 +536,7 @@ class Channel:
         """Connect `key`; an existing connection of that key is closed first.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The channel is closed, or belongs to the parent of this forked process.
             zmq.ZMQError: A ZeroMQ call failed.
         """
         self._check()
@@ -552,8 +553,8 @@ class Channel:
         """Receive datagrams under `key`, through `on_message` like all other messages.
 
         Raises:
-            Closed: The object, or its client, has been closed.
-            OSError: A system call failed.
+            Closed: The channel is closed, or belongs to the parent of this forked process.
+            OSError: No descriptor is free, or the address is in use.
         """
         self._check()
         with self.lock:
@@ -571,7 +572,7 @@ class Channel:
         """Call `on_ready` with the poller events of a plain descriptor, or replace what is watched. Needs the lock.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The channel is closed, or belongs to the parent of this forked process.
         """
         self._check()
         (self._inner.modify if descriptor in self._watchers else self._inner.register)(descriptor, events)
@@ -633,7 +634,7 @@ class Channel:
             The final value of `done()`, which is False after `timeout_s` seconds (None: no limit).
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The channel is closed, or belongs to the parent of this forked process.
             Conflict: Raised in a finalizer that has interrupted the channel's own work.
         """
         if done():
@@ -719,6 +720,7 @@ class Channel:
                 self._waiters.leave(waiter)
 
     def _drive(self, done: Callable[[], bool], give_up: Nanoseconds) -> bool:
+        """Poll and do turns until `done()` (True) or `give_up` (False). Raise _BreakError for an errand or a signal."""
         ready: list[tuple[int, int]] = []
         while True:
             with self.lock:
@@ -858,6 +860,7 @@ class Channel:
                 self._ring()
 
     def _ring(self) -> None:
+        """Wake the thread that polls: the driver, or else the background thread."""
         if not self.closed:
             self._bell.set()
 
@@ -883,7 +886,7 @@ class Channel:
         """Check that the channel is open and belongs to this process.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The channel is closed, or belongs to the parent of this forked process.
         """
         if self._forks != liveness.forks:
             raise Closed("this connection belongs to the parent process; a forked child opens its own")

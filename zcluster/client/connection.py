@@ -90,6 +90,7 @@ class Connection(ABC):
         self._carry_out(now)
 
     def _carry_out(self, now: Nanoseconds) -> None:
+        """Send the session's messages, deliver its results, notices and log records, and look up missing nodes."""
         session = self.session
         while session.sends:
             sends, session.sends = session.sends, []
@@ -121,7 +122,7 @@ class Connection(ABC):
         """Call `action` with the session and the time, and then flush.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The connection is closed, and `action` needs an open session.
         """
 
     @abstractmethod

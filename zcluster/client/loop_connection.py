@@ -186,6 +186,7 @@ class LoopConnection(Connection):
         self._carry_out(now)
 
     def _carry_out(self, now: Nanoseconds) -> None:
+        """Also schedule a read of the unread sockets, and bring the timer forward to the session's next deadline."""
         super()._carry_out(now)
         if self.sockets.unread:
             self._receive_soon()

@@ -35,7 +35,7 @@ class Question(StandingRequest):
         """Send the question.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The session has been closed.
         """
         self._session = session
         session.start(self, now)

@@ -93,7 +93,7 @@ def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
     """Return the wire form (code, bound in ms). An eventual read may name a replica in place of a bound.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The consistency is not one of the known ones.
     """
     if type(consistency) is Bounded:
         return wire.BOUNDED, consistency.ms
@@ -111,7 +111,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
     """Check a timeout in seconds, and convert it to nanoseconds.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The timeout is not a number above 0.
     """
     if type(timeout) is bool or not isinstance(timeout, _NUMBERS) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
@@ -248,6 +248,7 @@ class InFlightRequest:
 
     # -- backoff ------------------------------------- ----------------------------------------------------------------
     def sent(self, now: Nanoseconds) -> None:
+        """Count an attempt, and set the time to resend it if no answer comes. PINNED_TRIES attempts end the pinning."""
         self.retry_at = now + (backoff(SILENCE_NS, self._tries, SILENCE_NS_MAX) if self._tries else SILENCE_NS)
         self._tries += 1
         if self._tries >= PINNED_TRIES:
@@ -262,6 +263,7 @@ class InFlightRequest:
         self._tries = 0
 
     def wait_for_target(self, now: Nanoseconds) -> None:
+        """Put off the next attempt, because no node is known to send it to."""
         self.retry_at = now + PAUSE_NS_MAX
 
     def reset_backoff(self) -> None:

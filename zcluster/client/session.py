@@ -332,8 +332,8 @@ class ClientSession:
         """Queue one operation for the log. Its result comes with `token`.
 
         Raises:
-            Busy: The request cannot be accepted now; retry later.
-            Closed: The object, or its client, has been closed.
+            Busy: Too many operations are already waiting to be sent.
+            Closed: The session has been closed.
         """
         if self._closed:
             raise Closed(CLOSED)
@@ -353,8 +353,8 @@ class ClientSession:
         """Queue one read-only operation.
 
         Raises:
-            Busy: The request cannot be accepted now; retry later.
-            Closed: The object, or its client, has been closed.
+            Busy: Too many operations are already waiting to be sent.
+            Closed: The session has been closed.
         """
         if self._closed:
             raise Closed(CLOSED)
@@ -373,7 +373,7 @@ class ClientSession:
         """Send a standing request, and keep it in flight until it is answered or removed.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The session has been closed.
         """
         self.check_open()
         self.standing.add(request, now)
@@ -468,6 +468,7 @@ class ClientSession:
         self._next_deadline = first if first < standing else standing
 
     def _expire(self, now: Nanoseconds) -> None:
+        """Fail the operations whose deadline has passed, queued or in flight, and drop requests without a caller."""
         for token in self._writes.expire(now):
             self._finish(token, self._timeout_error(wire.WRITE, maybe_applied=False))
         for queue in list(self._reads.values()):
@@ -508,6 +509,7 @@ class ClientSession:
 
     # -- frames -------------------------------------------------------------------------------------------------------
     def _register(self, now: Nanoseconds) -> None:
+        """Ask the cluster for a session, unless that request is already in flight."""
         if self._queues.registration is None:
             request = InFlightRequest(wire.WRITE, self._ids.registration(), None, None, to_leader=True)
             self._queues.registration = request
@@ -680,6 +682,10 @@ class ClientSession:
     def _take_redirect(
         self, request: InFlightRequest, sender: ReplicaId, leader: ReplicaId, term: Term, now: Nanoseconds
     ) -> None:
+        """Handle NOT_LEADER: resend to a leader that was not tried yet, or else back off and ask who leads.
+
+        From here on the request goes only to leaders, even a read that any node could have answered.
+        """
         request.to_leader = True
         if self._learn(sender, leader, term, now):
             return  # the request has been resent
@@ -715,6 +721,7 @@ class ClientSession:
                 request.handle_progress(position)
 
     def _take_result(self, request: InFlightRequest, replica: ReplicaId, content: Any, now: Nanoseconds) -> None:
+        """Handle a RESULT: the refusal of a whole frame, a new session's id, or the results of a batch."""
         batch = request.batch
         if type(content) is dict:
             self._take_refusal(request, content["code"], str(content.get("text", "")), now)

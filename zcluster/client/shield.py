@@ -247,6 +247,7 @@ _OPEN_CODES: Final = (interruptible.__code__, run_deferred.__code__)
 
 
 def _place_of(frame: FrameType | None) -> _Place:
+    """Return whether a handler may run now, as the innermost marking function on the stack from `frame` decides."""
     while frame is not None:
         code = frame.f_code
         if code is _SHIELD_CODE and "shielded_args" in frame.f_locals:

@@ -67,8 +67,8 @@ class BaseBackend(ABC):
         """Call `action` with the session and the time, to start a standing request.
 
         Raises:
-            Closed: The object, or its client, has been closed.
-            NotSupported: The request is not supported here.
+            Closed: The client has been closed.
+            NotSupported: The backend is not that of a zcluster cluster.
         """
         raise NotSupported(_NO_LEADER)
 

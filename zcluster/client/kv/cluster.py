@@ -35,6 +35,7 @@ VERSION_PROBE: Final = (wire.OP_GET_META, "")
 
 
 def no_advice(spec: ClusterSpec, version: int) -> str:
+    """Return the default for a backend's `outdated`: advice that does not name the outdated nodes."""
     return "restart them"
 
 
@@ -170,7 +171,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
         """Repeat `send` while a new cluster may still be raising its version.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The cluster still does not know the operation, or a listing is to fall back at once.
         """
         deadline = version_deadline(op, timeout)
         if not deadline:

@@ -114,6 +114,7 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         return SessionFeed(self._connected().with_session, self._advise)
 
     def _connected(self) -> LoopConnection:
+        """Return the running loop's connection, opening it if needed. This also drops those of closed loops."""
         latest = self._latest
         if (
             latest is not None

@@ -122,6 +122,7 @@ class HeldLease(metaclass=HidesInternals):
         self.ended = True
 
     def _end(self) -> None:
+        """Mark the lease as revoked here, which stops its renewal. This sends nothing and calls no callback."""
         self.ended = self._revoked = True
 
     def __repr__(self) -> str:

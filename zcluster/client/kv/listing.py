@@ -79,6 +79,7 @@ class Listing:
         self.done = self._cursor is None
 
     def _take_plain(self, page: list[Any]) -> None:
+        """Add a plain page. If more follow and the cluster may be able to scan, discard it and start over as a scan."""
         self._cursor = take_page(self.pairs, page)
         self.count = len(self.pairs)
         self.done = self._cursor is None or self.count == self._limit

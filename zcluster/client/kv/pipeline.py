@@ -168,6 +168,7 @@ def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
 
 
 def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLarge:
+    """Return the pairs of a listing's only page, or a TooLarge error if the page lacks some that were asked for."""
     pairs: dict[str, bytes] = {}
     if limit == 0 or take_page(pairs, page) is None or len(pairs) == limit:
         return pairs

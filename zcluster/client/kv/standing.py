@@ -37,7 +37,7 @@ def keep_alive(session: ClientSession, lease: HeldLease) -> None:
     """Renew a lease until it is revoked, dropped or lost.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The session has been closed.
     """
     session.check_open()
     session.standing.source(LeaseKeeper).keep(lease)
@@ -141,6 +141,7 @@ class LeaseKeeper(StandingSource):
         return [lease for lease in leases if lease is not None]
 
     def lose(self, lease: HeldLease) -> None:
+        """Stop renewing a lease, and queue the notice that tells it of its loss."""
         del self._leases[lease.id]
         self.standing.notify(lease, None)
 
@@ -182,7 +183,7 @@ def poll_changes(session: ClientSession, reader: Reader, now: Nanoseconds) -> No
     """Ask for the changes after the reader's revision. The reader gets one notice, however late.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The session has been closed.
     """
     session.check_open()
     session.clean_up_standing()  # frees the numbers of closed watches
@@ -235,6 +236,7 @@ class LongPoll(StandingRequest):
         return reader
 
     def sent(self, now: Nanoseconds) -> None:
+        """Also encode the body, just before it is sent, so that each attempt asks from the reader's latest revision."""
         super().sent(now)
         self._watch.last_request = next(reversed(self.attempts))
         reader = self._watch.reader()
@@ -297,6 +299,7 @@ class OpenWatches(StandingSource):
         self._free_numbers: list[int] = []  # reused, so that a leader that missed an UNWATCH forgets that watch too
 
     def new_poll(self, reader: Reader, now: Nanoseconds) -> LongPoll:
+        """Return the reader's next request, not yet sent. A reader's first one registers its watch under a number."""
         watch = self._watches.get(ref(reader))
         if watch is None:
             number = len(self._watches) + 1

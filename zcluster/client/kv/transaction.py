@@ -89,13 +89,14 @@ class _Transaction(Operations):
             raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
 
     def _operation(self) -> tuple[Op, int]:
-        """Return the transaction as one operation, with its size in bytes."""
+        """Mark the transaction as committed, and return it as one operation, with its size in bytes."""
         self._check_open()
         self._committed = True
         blob = wire.encode([self._comparisons, self._ops, self.otherwise._ops])
         return (wire.OP_TRANSACT, blob), len(blob) + OP_BYTES
 
     def _settle(self, answer: list[Any]) -> TransactionResult:
+        """Fill the placeholders of the applied branch with its results, and those of the other with an error."""
         succeeded, values = answer
         applied, left_out = (self, self.otherwise) if succeeded else (self.otherwise, self)
         settle_all(left_out._results, InvalidInput("this branch of the transaction was not applied"))

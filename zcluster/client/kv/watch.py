@@ -155,6 +155,7 @@ class Watch(Reader):
         self._arrived.set()
 
     def _put_back(self, change: Change) -> None:
+        """Make a change the next one again, because a signal handler has raised before the caller got it."""
         self._changes = iter([change, *self._changes])
 
     def __iter__(self) -> Watch:
@@ -230,6 +231,7 @@ class AsyncWatch(Reader):
             since.add_done_callback(self._begin)
 
     def _begin(self, beginning: asyncio.Future[Any]) -> None:
+        """Ask for the first changes once the read of the starting revision has ended, or pass its error on."""
         if (error := Closed(ENDED) if beginning.cancelled() else beginning.exception()) is not None:
             self.receive(error)
         elif not self.closed:
