@@ -91,6 +91,7 @@ class Acquisition:
             self._line.leave(self._waiter)
 
     def _attempt(self, value: str, ttl: float) -> Steps[Claim]:
+        """Go once through the client's line and the store's queue, with a new lease, and return the claim."""
         line, waiter = self._line, self._waiter
         line.enter(waiter)
         yield from self._sleep_until(lambda: line.may_join(waiter))
@@ -125,6 +126,7 @@ class Acquisition:
             raise
 
     def _withdraw(self) -> Steps[None]:
+        """Give up this attempt's place by revoking its lease. If that fails, the next attempt revokes it again."""
         lease, self._lease = self._lease, None
         if lease is None:
             return
@@ -167,6 +169,7 @@ class Acquisition:
             yield Sleep(stalled_at - now, waiter.wakeup)
 
     def _wait_for_change(self, change: Change) -> Steps[None]:
+        """Wait for a change in the store, with the line marked as blocked. Raise Taken if the time is already up."""
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
             raise Taken

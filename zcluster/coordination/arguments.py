@@ -33,7 +33,7 @@ def check_client(client: Any, user: str, *, in_loop: bool = False, twin: str = "
 
 
 def checked_timeout(timeout: Any) -> float:
-    """Returns: seconds, infinite for None. Raises: WrongType, InvalidInput."""
+    """Return a timeout in seconds, infinite for None or from 1e9 on. Raises: WrongType, InvalidInput."""
     if timeout is None:
         return math.inf
     if isinstance(timeout, bool):
@@ -48,7 +48,7 @@ def checked_timeout(timeout: Any) -> float:
 
 
 def check_blocking(blocking: Any, timeout: Any) -> None:
-    """Raises: WrongType, InvalidInput."""
+    """Check that `blocking` is a truth value, and that False has no timeout. Raises: WrongType, InvalidInput."""
     if not isinstance(blocking, int) or blocking not in (0, 1):
         raise WrongType(f"blocking must be True or False, not {blocking!r}")
     if not blocking and timeout is not None:
@@ -56,7 +56,7 @@ def check_blocking(blocking: Any, timeout: Any) -> None:
 
 
 def check_callback(callback: Any) -> None:
-    """Raises: WrongType."""
+    """Check that `callback` is callable and not a coroutine function. Raises: WrongType."""
     if not callable(callback):
         raise WrongType(f"on_lost needs a function without arguments, not {type(callback).__name__}")
     if inspect.iscoroutinefunction(callback):

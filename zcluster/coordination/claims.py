@@ -118,6 +118,7 @@ class _Claims(Generic[Guarded]):
         return guarded
 
     def _guarded_for(self, token: int) -> Steps[Guarded]:
+        """Return a transaction that commits only while the holder with this token holds, or raise LeaseExpired."""
         checked_revision(token)
         for entry in (yield from self._queue.holders()):
             if entry.token == token:
@@ -224,6 +225,7 @@ class _Claims(Generic[Guarded]):
         return claim.token
 
     def _release(self, holding: Holding) -> Steps[None]:
+        """End a turn. If it was lost, call `on_lost` unless the turn had already ended, and raise LeaseExpired."""
         self._forget(holding)
         ended_before = holding.ended
         if (yield from holding.holdings.release([holding])):
@@ -238,10 +240,10 @@ class _Claims(Generic[Guarded]):
 
 
 def check_kind(client: HasKV, name: str, *, in_loop: bool) -> None:
-    """Check the client of the class with this name.
+    """Check that the class with this name got its kind of client: `client.aio` if `in_loop`, else a blocking one.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: The client is of the other kind, or is not a client.
     """
     twin = f"Async{name}"
     if in_loop:

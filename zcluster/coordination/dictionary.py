@@ -26,7 +26,7 @@ def key_text(key: object) -> str:
     """A key as text that tells its type; keys that are equal have the same, as in any dictionary.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: The key is not a str, a finite number, None, or a tuple of these.
 
     >>> key_text("1"), key_text(1), key_text(1.0), key_text(("a", 2))
     ('"1"', '1', '1', '["a",2]')

@@ -71,6 +71,7 @@ class Holding:
             self.report_loss()
 
     def lose(self) -> None:
+        """End the turn in this client and call its `on_lost` callbacks, unless it has ended already."""
         if self.holdings.remove(self):
             self.report_loss()
 
@@ -127,6 +128,7 @@ class Holdings:
             return [key for line in list(self._lines.values()) for key in line.close()]
 
     def add(self, holding: Holding) -> None:
+        """Record a new turn, start the guard if none runs, and end the turn when its lease is lost."""
         with self._mutex:
             self._start_guard()
             self._by_owner.setdefault((holding.owner, holding.queue.prefix), []).append(holding)
@@ -215,6 +217,7 @@ class Holdings:
             self._start_guard()
 
     def _rounds(self) -> Steps[None]:
+        """Run the guard until nothing is held: release the locks of ended owners, and notice deleted keys."""
         next_round = time.monotonic() + ROUND_S
         while True:
             yield Sleep(max(0.0, next_round - time.monotonic()))
@@ -239,7 +242,7 @@ class Holdings:
                 yield Sleep(POLL_S)
 
     def _release_abandoned(self, *, report: bool) -> Steps[None]:
-        """`report`: run `on_lost`, for work that the owner has left running."""
+        """Release the locks of owners that have ended. With `report`, call `on_lost`, for work they left running."""
         while abandoned := [holding for holding in self.all() if has_ended(holding.owner)][:BATCH_KEYS]:
             for holding in abandoned:
                 LOGGER.warning("releasing %s: the thread or task that held it has ended", holding.queue.name)

@@ -48,7 +48,7 @@ class Waiter:
 
 
 class Line:
-    """Safe for many threads.
+    """The waiters and holders of one client for one lock. Thread-safe.
 
     Attributes:
         closed: the client is being closed.
@@ -90,6 +90,7 @@ class Line:
         return waiter in self._joining
 
     def joined(self, waiter: Waiter, token: int, key: str) -> None:
+        """Record that a waiter has its key in the store's queue, and wake those that can go on."""
         with self._mutex:
             self._remove(waiter)
             waiter.token, waiter.key = token, key
@@ -103,6 +104,7 @@ class Line:
             return waiter in self._active()
 
     def _active(self) -> list[Waiter]:
+        """Return the first queued waiters, for which places may be free; at most one while a waiter is blocked."""
         free = min(self._capacity - len(self._holders), 1 if self._blocked else ACTIVE_MAX)
         return self._queued[: max(0, int(free))]
 
@@ -111,19 +113,19 @@ class Line:
         return len(self._holders) + self.rank(waiter) >= self._capacity
 
     def occupy(self, waiter: Waiter, lease: Any) -> None:
-        """The waiter's turn has come."""
+        """Turn a waiter into a holder, which `lease` stands for until `vacate`."""
         with self._mutex:
             self._holders.add(lease)
             self.leave(waiter)
 
     def vacate(self, lease: Any) -> None:
-        """A turn is over. Idempotent."""
+        """Free the place of the holder with this lease, and wake the next waiters. Idempotent."""
         with self._mutex:
             self._holders.discard(lease)
             self._advance()
 
     def leave(self, waiter: Waiter) -> None:
-        """Idempotent."""
+        """Remove a waiter from the line, and wake those that can go on. Idempotent."""
         with self._mutex:
             self._remove(waiter)
             self.progress += 1
@@ -155,6 +157,7 @@ class Line:
         waiter.token, waiter.key = 0, ""
 
     def _advance(self) -> None:
+        """Let waiters from outside join while there is room, and wake the active ones, or else the first queued."""
         while self._outside and len(self._joining) < min(JOINING_MAX, self._queued_max - len(self._queued)):
             waiter = self._outside.pop(0)
             self._joining.add(waiter)
@@ -193,6 +196,7 @@ class Line:
         self._cleared = ticket, token
 
     def is_cleared(self, ticket: Ticket) -> bool:
+        """Return whether `clear_up_to` has already shown that this ticket's turn has come."""
         if self._cleared is None:
             return False
         earlier, last = self._cleared

@@ -47,6 +47,7 @@ class BaseLock(Holder):
         return super()._holding(owner)
 
     def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
+        """Wait for a turn. With `thread_local=False`, first wait until no other call holds this object."""
         if self._owner is None:
             return super()._take(value, timeout, blocking)
         deadline = self._deadline(timeout, blocking)

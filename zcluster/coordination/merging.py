@@ -15,7 +15,7 @@ BATCH_OPS: Final = 96
 
 
 class Merger:
-    """For one event loop."""
+    """Hands out pipelines that share one real pipeline until it is sent or full. Use it in one event loop."""
 
     def __init__(self, kv: Any) -> None:
         self._kv = kv
@@ -51,7 +51,10 @@ class _Share:
         return getattr(self._batch.pipeline, name)
 
     async def execute(self, seconds: float) -> list[Any]:
-        """A caller that is cancelled, or has a shorter timeout, leaves the batch running for the others."""
+        """Send the batch unless it is under way, and return the results of this caller's operations.
+
+        A caller that is cancelled, or has a shorter timeout, leaves the batch running for the others.
+        """
         batch, end = self._batch, len(self._batch.pipeline)
         batch.seconds = max(batch.seconds, seconds)
         if batch.task is None:

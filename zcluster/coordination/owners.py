@@ -35,7 +35,7 @@ def calling_task() -> asyncio.Task[Any] | None:
 
 
 def has_ended(owner: Owner) -> bool:
-    """The main thread counts as running until the program ends."""
+    """Return whether an owner has ended. The main thread and an `ObjectOwner` never do."""
     if isinstance(owner, ObjectOwner):
         return False
     if asyncio.isfuture(owner):

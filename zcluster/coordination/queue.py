@@ -74,8 +74,8 @@ def path(kind: str, name: str) -> str:
     """The prefix of all keys of this lock, dictionary or service, and of no other.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: The name is not a str.
+        InvalidInput: UTF-8 cannot encode the name.
 
     >>> path("lock", "jobs/nightly")
     'zcluster/lock/jobs%2Fnightly/'
@@ -235,10 +235,10 @@ class Queue:
         return revision, sorted(ahead)
 
     def take(self, ticket: Ticket) -> Steps[Claim]:
-        """Begin the turn that has come.
+        """Return the claim for a ticket whose turn has come. Only a semaphore needs a request for that.
 
         Raises:
-            LeaseExpired: The lease has ended.
+            LeaseExpired: A semaphore's waiter has lost its key or its lease.
         """
         yield from ()
         return Claim(ticket.lease, self.prefix + ticket.id, ticket.token)
@@ -350,6 +350,7 @@ class SemaphoreQueue(Queue):
         return _count_ids(keys)
 
     def take(self, ticket: Ticket) -> Steps[Claim]:
+        """Move the ticket's key from the waiters to the holders. The new key's revision is the claim's token."""
         key = self.prefix + ticket.id
 
         def move(kv: Any, seconds: float) -> Any:

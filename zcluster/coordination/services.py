@@ -44,6 +44,7 @@ class Registration:
         self._enter(self._lease)
 
     def _enter(self, lease: Any) -> None:
+        """Put the entry with this lease, and arrange to register again if the lease is lost."""
         self._client.kv.put(self._prefix + self.name, self.address.encode(), lease=lease)
         self._lease = lease
         lease.on_lost(self._on_lost)
@@ -54,6 +55,7 @@ class Registration:
             threading.Thread(target=self._enter_again, name="zcluster-register", daemon=True).start()
 
     def _enter_again(self) -> None:
+        """Register under a new lease, retrying until that succeeds or the registration or its client is closed."""
         while not self._closed.is_set():
             lease = None
             try:

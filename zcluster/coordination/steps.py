@@ -154,6 +154,7 @@ def _wait(kv: Any, step: Change | Sleep) -> None:
 
 
 def _watch(kv: Any, awaited: Change) -> None:
+    """Block until a matching change, the time limit or `stop()`. A compacted history ends the wait too."""
     end = time.monotonic() + awaited.seconds
     with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
         while not awaited.stop() and (remaining := end - time.monotonic()) > 0:

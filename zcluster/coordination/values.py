@@ -42,7 +42,7 @@ def dump(value: object, what: str = "", *, without: type | None = None) -> bytes
         without: A class that is neither stored nor named. `load` is given the class to use in its place.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled. This calls the value `what`.
+        Unpicklable: The value cannot be pickled. The message calls the value `what`.
     """
 
     def leave_out(part: object) -> Any:
@@ -63,6 +63,7 @@ def stamped(data: bytes) -> bytes:
 
 
 def load(data: bytes, given: type | None = None) -> Any:
+    """Unpickle a stored value, using the running script's own classes. `given` is the class that `dump` left out."""
     if pickle.STACK_GLOBAL not in data:  # no class is named, so the faster plain loader will do
         return pickle.loads(data)
     if not data.endswith((pickle.STOP, _STAMP)):
@@ -150,6 +151,7 @@ class _OtherPythonUnpickler(_Unpickler):
 
 
 def _make_class(own_classes: list[type], make_copy: Callable[..., type], *arguments: Any) -> type:
+    """Return the script's own class of the stored name, noted in `own_classes`, or else cloudpickle's copy."""
     _, name, _, namespace, *_ = arguments
     own = _script_class(namespace.get("__module__"), namespace.get("__qualname__", name))
     if own is None or issubclass(own, enum.Enum):
