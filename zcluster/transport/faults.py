@@ -112,7 +112,7 @@ class Rules:
         return True
 
     def forget(self, peer: ReplicaId) -> bool:
-        """That peer's process is gone: rules about it alone mean nothing to its next one."""
+        """Drop the rules that name this peer, whose process has exited. Return whether there were any."""
         before = len(self.all)
         self._keep(rule for rule in self.all if rule.peer != peer)
         return len(self.all) < before
@@ -123,6 +123,7 @@ class Rules:
         self._links.clear()
 
     def link(self, direction: Direction, peer: ReplicaId) -> _Link:
+        """Return the combined effect of all rules on one peer and direction. It is cached until the rules change."""
         found = self._links.get((direction, peer))
         if found is None:
             rules = [r for r in self.all if r.direction == direction and r.peer in (peer, ALL_PEERS)]
@@ -138,7 +139,7 @@ class Rules:
         return found
 
     def deliveries(self, direction: Direction, peer: ReplicaId, now: Nanoseconds) -> tuple[Nanoseconds, ...]:
-        """When copies of a message that is here now go on: none (it is lost), one, or two."""
+        """Draw the times at which a message is delivered: none if it is lost, two if it is duplicated, else one."""
         link = self.link(direction, peer)
         if link.cut or (link.loss and self._draw.random() < link.loss):
             return ()
@@ -239,7 +240,7 @@ class FaultyNetwork(Generic[MessageT]):
     def inward(
         self, received: Iterable[tuple[Envelope, MessageT]], now: Nanoseconds
     ) -> list[tuple[Envelope, MessageT]]:
-        """Call it once a turn, with what the links have received.
+        """Apply the rules to the received messages, end expired rules, and send what is due. Call it once a turn.
 
         Returns:
             What arrives now, messages included that were held until now. What is due to leave, leaves.
@@ -273,7 +274,7 @@ class FaultyNetwork(Generic[MessageT]):
             self.lost += 1
 
     def _changed(self, now: Nanoseconds) -> None:
-        """After the rules: on a network that is no longer slow nothing is late."""
+        """Update `active` after a change of the rules. If no "slow" rule is left, make all held messages due."""
         if not any(rule.kind == "slow" for rule in self.rules.all):
             self._leaving.release(now)
             self._arriving.release(now)

@@ -90,7 +90,10 @@ class Admission:
             self._note.unlink()
 
     def look(self, clients: int) -> None:
-        """There are, or have been, so many clients by now. Costs a comparison, and a count now and then."""
+        """Write the note if descriptors have run short. `clients` is the number of clients seen so far.
+
+        Descriptors are counted only now and then. A thread removes the note once there is room again.
+        """
         if clients < self._count_at:
             return
         spare = _spare()
@@ -111,7 +114,7 @@ class Admission:
 
 
 def check_admission(directory: Path, processes: Iterable[str]) -> None:
-    """Before a client connects to these.
+    """Check that none of these server processes has left a note that it is full (see `Admission`).
 
     Raises:
         LimitReached: If one of them takes no more clients.
@@ -152,10 +155,10 @@ def _spare() -> int:
 
 # -- users' programs --------------------------------------------------------------------------------------------------
 def prepare_client(directory: Path, processes: Collection[str]) -> None:
-    """Before a client opens connections to these: is there room, here and there?
+    """Check that these server processes admit another client, and that this program has descriptors for it.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: A server is full, or this program has too few free descriptors.
     """
     check_admission(directory, processes)
     check_descriptors(CLIENT_DESCRIPTORS + CONNECTION_DESCRIPTORS * len(processes))
@@ -165,7 +168,7 @@ def check_descriptors(count: int) -> None:
     """See whether `count` more can be opened, and HEAD_ROOM besides.
 
     Raises:
-        LimitReached: Raised before anything is.
+        LimitReached: They cannot. The descriptors of the test are closed in either case.
     """
     taken: list[int] = []
     try:
@@ -203,11 +206,12 @@ def _how_to_raise() -> str:
 
 
 def check_closable(descriptors: Iterable[int]) -> None:
-    """A process that we start closes what it would inherit, which works below the soft limit only: a program may have
-    lowered that later.
+    """Check that a child process could close these inherited descriptors, which works only below the soft limit.
+
+    A program may have lowered that limit after it opened them.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: A descriptor is at or above the soft limit of open files.
     """
     highest, limit = max(descriptors, default=0), _soft_limit()
     if highest >= limit:
@@ -218,8 +222,7 @@ def check_closable(descriptors: Iterable[int]) -> None:
 
 
 def check_context() -> None:
-    """Before a ZeroMQ context is used for the first time: it takes a few descriptors and threads, all at once. Raises:
-    LimitReached."""
+    """Check that the descriptors and threads for a new ZeroMQ context are available. Raises: LimitReached."""
     check_descriptors(CONTEXT_DESCRIPTORS)
     gate = threading.Event()
     started: list[threading.Thread] = []

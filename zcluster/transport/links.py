@@ -230,6 +230,7 @@ class ClientSocket:
         return requests
 
     def _take_name(self, client: bytes, request: int, name: bytes) -> None:
+        """Register the datagram address that a client has offered, and confirm it, or refuse the offer."""
         path = self.datagrams.client_path(name) if self.datagrams is not None else None
         if path is None:
             self.send(client, wire.pack_head(wire.FAILED, request), wire.encode([wire.E_BAD_REQUEST, "no datagrams"]))
@@ -239,6 +240,7 @@ class ClientSocket:
         self.send(client, wire.pack_head(wire.RESULT, request), wire.encode([True]))
 
     def _remember(self, client: bytes) -> None:
+        """Add a client to `known`, evicting the oldest at the limit, and let `Admission` check the descriptors."""
         if len(self.known) >= CLIENTS_MAX:
             self._forget(next(iter(self.known)))
         self.known[client] = None
@@ -254,6 +256,7 @@ class ClientSocket:
         return path
 
     def send(self, client: bytes, head: bytes, body: bytes) -> None:
+        """Send a reply, as a datagram if possible. Count one that cannot leave, and forget a client that is gone."""
         if not client:
             return  # the request came from the replica itself
         path = self._paths.get(client)

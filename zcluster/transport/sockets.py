@@ -34,13 +34,13 @@ RECONNECT_MS_MAX = 200
 
 
 def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
-    """A ZeroMQ context in a user's program, which a context without descriptors or threads would end.
+    """Create a ZeroMQ context, after checking for the descriptors and threads without which ZeroMQ would abort.
 
     Args:
         sockets_max: 0: as many as ZeroMQ allows by itself, 1,023.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: There are too few free descriptors or threads.
     """
     check_context()
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -62,7 +62,7 @@ class Security:
         """Keys from `<cluster>/keys/cluster.key` (two lines, Z85); None for ipc.
 
         Raises:
-            Corrupt: The stored data is damaged.
+            Corrupt: The key file is missing or unreadable, or does not hold a matching pair.
         """
         if spec.settings.transport == "ipc":
             return None
