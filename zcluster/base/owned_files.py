@@ -101,7 +101,7 @@ class FileSet:
 
 
 class FileChanges(NamedTuple):
-    """A file may be in both lists."""
+    """The files that were created and dropped since the last `take_changes`. A file may be in both lists."""
 
     created: list[NewFile]
     dropped: list[OwnedFile]

@@ -48,7 +48,7 @@ def set_access(directory: Path, group: str, mode: int) -> None:
     """Give a directory to a group with this mode, or make it private if `group` is empty.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory is missing, or its group or mode cannot be changed.
     """
     if not group:
         directory.chmod(PRIVATE)

@@ -38,7 +38,7 @@ KIND_CONFIG: Final = 2
 class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """One slot of the replicated log.
 
-    `data` is opaque to consensus and storage: for KIND_FRAMES what `wire.encode_frames` made, for KIND_CONFIG an
+    `data` is opaque to consensus and storage: for KIND_FRAMES what `wire.encode_payload` made, for KIND_CONFIG an
     encoded `Configuration`, empty for KIND_NOOP.
     """
 
