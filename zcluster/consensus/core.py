@@ -236,6 +236,10 @@ class Core(ABC):
         handler(self, sender, message)
 
     def read_barrier(self, token: int, now: Nanoseconds, *, lease: bool = False) -> None:
+        """Ask for a linearizable read index, which a later Ready reports under `token`.
+
+        With `lease`, a valid lease answers without a round of heartbeats. Raises NotLeader unless this replica leads.
+        """
         self._observe(now)
         leadership = self._check_leader()
         if lease and self.commit_index >= leadership.term_start and leadership.lease_holds(self.now):
@@ -245,9 +249,11 @@ class Core(ABC):
 
     @property
     def quorum_time(self) -> Nanoseconds:
+        """The send time of the last round of heartbeats known to be confirmed by a majority; 0 if there is none."""
         return self.confirmed.sent_at
 
     def bounded_index(self, now: Nanoseconds, bound: Nanoseconds) -> Index | None:
+        """Return the index that must be applied before a read at most `bound` stale; None if it is not known here."""
         self._observe(now)
         leadership = self.leadership
         if leadership is not None and leadership.is_alone() and self.commit_index >= leadership.term_start:
@@ -255,6 +261,7 @@ class Core(ABC):
         return self.confirmed.index(self.now, bound)
 
     def compacted(self, meta: SnapshotMeta) -> None:
+        """Note that the driver has completed a checkpoint of this replica, and forget the log that it covers."""
         assert meta.index <= self.handed_index, "a checkpoint of entries that were never given out"
         if self.snapshot is not None and meta.index <= self.snapshot.index:
             return
@@ -276,6 +283,10 @@ class Core(ABC):
         self.membership.compacted(log.base_index)
 
     def loaded(self, load: Load, entries: Sequence[Entry]) -> bool:
+        """Take the entries that the driver has read back from the disk for `load`; none if they were unreadable.
+
+        Returns False if the replica must stop, because it cannot read entries that it has yet to apply.
+        """
         log = self.log
         if not log.loads.finish(load):
             return True
@@ -297,11 +308,13 @@ class Core(ABC):
         return True
 
     def snapshot_status(self, replica: ReplicaId, ok: bool, now: Nanoseconds) -> None:
+        """Note that the driver has sent a checkpoint to `replica`, or has given up if `ok` is false."""
         self._observe(now)
         if self.leadership is not None:
             self.leadership.handle_snapshot_status(replica, ok, self.now)
 
     def transfer_leadership(self, to: ReplicaId, now: Nanoseconds) -> None:
+        """Begin to hand the leadership to the voter `to`, or to the most up-to-date one if that is 0."""
         self._observe(now)
         leadership = self._check_leader()
         target = to or leadership.best_successor(self.peers)
@@ -314,6 +327,10 @@ class Core(ABC):
         leadership.start_transfer(self._outbox.messages, target, self.now)
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
+        """Note that a peer's process has provably exited.
+
+        If it was the leader, or the candidate that this replica voted for, the next election is brought forward.
+        """
         self._observe(now)
         if not self.peers.could_be(replica, incarnation):
             return
@@ -332,6 +349,7 @@ class Core(ABC):
             self.election_at = min(self.election_at, self.now + self._by_rank())
 
     def deadline(self, now: Nanoseconds) -> None:
+        """Do what is due at `now`: campaign or, as the leader, check the quorum and send heartbeats."""
         self._observe(now)
         leadership = self.leadership
         if leadership is None:
@@ -349,6 +367,10 @@ class Core(ABC):
     # -- outputs -------------------------------------------------------------------------------------------------------
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
+        """Return all output since the last call, or None if there is none. The driver calls this until it gets None.
+
+        A leader first builds the requests that are due. Without `may_apply`, no committed entries are handed out.
+        """
         if self._is_drained:
             return None
         leadership = self.leadership
@@ -387,6 +409,7 @@ class Core(ABC):
 
     @property
     def has_committed(self) -> bool:
+        """Whether committed entries are waiting to be handed out by a later Ready."""
         return self.handed_index < self._may_hand_out()
 
     def _may_hand_out(self) -> Index:
@@ -442,6 +465,7 @@ class Core(ABC):
         return self.leadership
 
     def _set_hard_state(self, term: Term, voted_for: ReplicaId) -> None:
+        """Adopt a term and a vote. They go to the disk with the next Ready's write."""
         self.term = term
         self.voted_for = voted_for
         self.unstable.hard_state = HardState(term, voted_for)
@@ -479,12 +503,14 @@ class Core(ABC):
             self._ask_for_support()
 
     def _settle_election_deadline(self) -> None:
+        """Start the election timer unless it is running, or stop it if this replica may not campaign."""
         if not self._may_stand():
             self.election_at = NEVER
         elif self.election_at == NEVER:
             self.election_at = self.now + self.election_timer.timeout()
 
     def _by_rank(self) -> Nanoseconds:
+        """Return this replica's delay before campaigning, which grows with the number of live voters with lower ids."""
         return self.election_timer.by_rank(self.peers.rank(self.membership.current.voters))
 
     def _configuration_in_force(self) -> None:
@@ -518,6 +544,7 @@ class Core(ABC):
         return True
 
     def _handle_heartbeat(self, sender: ReplicaId, message: Heartbeat) -> None:
+        """Follow the sender, adopt its commit index, leave repair mode if it says so, and reply."""
         if not self._follow(sender, message.term):
             return
         # Capped again: a heartbeat for a previous incarnation of this replica says nothing about this log.
@@ -567,6 +594,7 @@ class Core(ABC):
         self._take_confirmed(leadership)
 
     def _take_confirmed(self, leadership: Leadership) -> None:
+        """Release the reads of the rounds that a majority has answered, and note the newest round for bounded reads."""
         self._outbox.reads.extend(leadership.confirmed_reads())
         self.confirmed.own(leadership.rounds.confirmed)
 

@@ -55,6 +55,7 @@ class Peers:
         return replica != self._own and 1 <= replica <= REPLICA_ID_MAX and incarnation >= 0
 
     def exited(self, replica: ReplicaId, incarnation: int) -> None:
+        """Record that this incarnation of a peer has provably exited."""
         self.lost[replica] = max(incarnation, self.lost.get(replica, -1))
 
     def is_dead(self, replica: ReplicaId, incarnation: int) -> bool:
@@ -126,7 +127,10 @@ class LeaderStickiness:
         self.until: Nanoseconds = 0
 
     def heard(self, leader: ReplicaId, incarnation: int, term: Term, until: Nanoseconds) -> None:
-        """A newer leader's election proves that older leases are over, so one promise is enough."""
+        """Record the promise to a leader that was just heard, in place of any earlier one.
+
+        A newer leader's election proves that older leases are over, so one promise is enough.
+        """
         self.leader, self.incarnation, self.term, self.until = leader, incarnation, term, until
 
     def hold(self, until: Nanoseconds) -> None:
@@ -167,7 +171,7 @@ class ElectionTimer:
         self._yielded_to.clear()
 
     def timeout(self) -> Nanoseconds:
-        """In [1, 1.5) election timeouts. Source: Raft paper §5.2."""
+        """Draw a delay of [1, 1.5) election timeouts. Source: Raft paper §5.2."""
         return self._between(self.election_timeout, self.election_timeout * 3 // 2)
 
     def by_rank(self, rank: int) -> Nanoseconds:

@@ -132,7 +132,10 @@ class Progress:
         self.become_probe(next_index, now)
 
     def become_probe(self, next_index: Index, now: Nanoseconds, *, wait: bool = False) -> None:
-        """`wait`: send nothing before a heartbeat reply that comes at least an interval later."""
+        """Go back to single requests, starting at `next_index`.
+
+        With `wait`, nothing is sent before a heartbeat reply that comes at least an interval later.
+        """
         self.state = PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.probe_sent = wait
@@ -340,6 +343,7 @@ class Leadership:
         return min(self.heartbeat_at, self.check_at, self.notice_at, self.transfer_at, self.thrifty.release_at)
 
     def is_alone(self) -> bool:
+        """Return whether this replica is the only voter. There may still be learners."""
         return self._membership.current.voters == (self._id,)
 
     def match_index(self) -> dict[ReplicaId, Index]:
@@ -547,7 +551,7 @@ class Leadership:
         return first
 
     def handle_append_reply(self, progress: Progress, message: AppendReply, now: Nanoseconds) -> bool:
-        """Returns whether the peer may count for more in a majority than before."""
+        """Update a peer's progress by its reply. Return whether it may count for more in a majority than before."""
         last_index = self._log.last_index
         repaired = progress.note_repair(message.repair, last_index)
         if not message.success:
@@ -625,7 +629,10 @@ class Leadership:
     def handle_heartbeat_reply(
         self, box: Box, sender: ReplicaId, message: HeartbeatReply, commit_index: Index, now: Nanoseconds
     ) -> bool:
-        """Returns whether the peer may count for more in a majority than before."""
+        """Record the round that a peer has answered, and resume replication to it if that has stalled.
+
+        Returns whether the peer has just left repair mode, and so may count for more in a majority than before.
+        """
         progress = self.progress[sender]
         if message.round > self.rounds.latest:
             return False  # impossible
@@ -662,7 +669,7 @@ class Leadership:
         return now >= self.heartbeat_at
 
     def committed(self, now: Nanoseconds) -> None:
-        """Followers learn of a commit with the next request; if none follows soon, the next round comes early."""
+        """Note a commit, and schedule an early round of heartbeats in case no request reports it first."""
         self.thrifty.committed(now)
         if self.notice_at == NEVER and self.progress:
             self.notice_at = now + self._settings.heartbeat_interval // 8
@@ -683,6 +690,7 @@ class Leadership:
             )
 
     def start_transfer(self, box: Box, target: ReplicaId, now: Nanoseconds) -> None:
+        """Begin to hand over to `target`, unless that is under way. It is given up after one election timeout."""
         if target != self.transfer_to:
             self.transfer_to = target
             self.transfer_at = now + self._settings.election_timeout
@@ -698,11 +706,12 @@ class Leadership:
         return True
 
     def send_timeout_now(self, box: Box, target: ReplicaId) -> None:
-        """It may take effect at any time from now on, so the lease is over for the rest of the term."""
+        """Tell `target` to campaign at once. It may do so at any later time, so this ends the lease for the term."""
         self.rounds.lease_ended = True
         box.append((target, TimeoutNow(self.term)))
 
     def end_transfer(self) -> None:
+        """Give up the transfer, so that this leader takes proposals again."""
         self.transfer_to = NO_REPLICA
         self.transfer_at = NEVER
 

@@ -17,7 +17,10 @@ from zcluster.consensus.api import Load
 
 
 class Loads:
-    """unreadable: no load begins at or below this index, because one that began there has failed."""
+    """The requests to read entries back from the disk, and the entries that have arrived.
+
+    `unreadable`: no load begins at or below this index, because one that began there has failed.
+    """
 
     __slots__ = ("_arrived", "_pending", "_unsent", "unreadable")
 
@@ -31,6 +34,7 @@ class Loads:
         return bool(self._unsent or self._arrived)
 
     def request(self, load: Load) -> None:
+        """Queue a load for the next Ready, unless one from the same index is under way or that index is unreadable."""
         if load.first > self.unreadable and load.first not in self._pending:
             self._pending[load.first] = load
             self._unsent.append(load)

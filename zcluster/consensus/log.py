@@ -49,7 +49,7 @@ def size_bytes(entry: Entry) -> int:
 
 
 def recovered_size_bytes(entry: Entry) -> int:
-    """Return the same size for a recovered entry, whose data may still be on disk."""
+    """Return `size_bytes` for a recovered entry, including the data that is still on disk."""
     return size_bytes(entry) + (entry.data_bytes if isinstance(entry, StoredEntry) else 0)
 
 
@@ -268,11 +268,14 @@ class Log:
         self.base_term = term
 
     def _end(self, index: Index) -> int:
+        """Return the running total of bytes up to and including the entry at `index`."""
         position = index - self.base_index - 1
         return self._ends[position] if position >= 0 else self._base_end
 
 
 class _Outstanding:
+    """A write that was handed to the driver and is not yet reported as persisted."""
+
     __slots__ = ("entries", "hard_state", "last_index", "seq")
 
     def __init__(self, seq: int, hard_state: HardState, last_index: Index, entries: Sequence[Entry]) -> None:
@@ -343,6 +346,7 @@ class UnstableLog:
             self._lower(0)
 
     def repaired(self) -> None:
+        """Have the next write clear the repair flag on disk."""
         self._repair = False
 
     def take(self, log: Log) -> WriteBatch | None:
@@ -376,6 +380,7 @@ class UnstableLog:
         return log.tail(self.unwritten_from) if log.last_index >= self.unwritten_from else ()
 
     def persisted(self, seq: int) -> None:
+        """Note that the writes up to `seq` are on disk, which advances `durable_index` and `durable_hard_state`."""
         assert seq <= self.seq, "persisted a write that was never handed out"
         outstanding = self._outstanding
         while outstanding and outstanding[0].seq <= seq:
@@ -388,6 +393,7 @@ class UnstableLog:
         return min((min(map(_index_of, write.entries)) for write in self._outstanding if write.entries), default=NEVER)
 
     def _lower(self, last_index: Index) -> None:
+        """Cap `durable_index`, and what each write in flight will raise it to, at `last_index`."""
         self.durable_index = min(self.durable_index, last_index)
         for write in self._outstanding:
             write.last_index = min(write.last_index, last_index)

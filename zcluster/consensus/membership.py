@@ -28,7 +28,7 @@ def decode(entry: Entry) -> Configuration:
     """The configuration that a KIND_CONFIG entry sets.
 
     Raises:
-        ValueError: Raised when it is none.
+        ValueError: The entry's data is not a well-formed configuration.
     """
     decoded = _decoder.decode(entry.data)
     check(decoded)
@@ -56,7 +56,7 @@ def changed(now: Configuration, change: ConfigChange, index: Index) -> Configura
     """`now` after `change`, set by the entry at `index`; the accept quorum stays what it was.
 
     Raises:
-        InvalidInput: Raised where the change makes no sense.
+        InvalidInput: The id or action is invalid, the replica's role does not fit it, or no voter would remain.
     """
     voters, learners, replica = set(now.voters), set(now.learners), change.replica
     if not 1 <= replica <= REPLICA_ID_MAX:
@@ -85,7 +85,10 @@ def changed(now: Configuration, change: ConfigChange, index: Index) -> Configura
 
 
 class Membership:
-    """Invariant: indices on the stack grow; `current` is its top, or the base."""
+    """The configurations in one replica's log: a base, and a stack of later ones with ascending indices.
+
+    `current` is the top of the stack, or the base.
+    """
 
     __slots__ = ("_base", "_stack", "current")
 
@@ -95,10 +98,12 @@ class Membership:
         self.current = base
 
     def appended(self, configurations: Sequence[Configuration]) -> None:
+        """Put newer configurations on the stack; the last one is now in force."""
         self._stack.extend(configurations)
         self._settle()
 
     def truncated(self, last_kept: Index) -> None:
+        """Drop the configurations after `last_kept`, so that the one before them is in force again."""
         while self._stack and self._stack[-1].index > last_kept:
             self._stack.pop()
         self._settle()

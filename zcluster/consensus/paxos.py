@@ -153,12 +153,17 @@ class Paxos(Core):
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes, now: Nanoseconds) -> tuple[Index, Term]:
+        """Propose a command in the next slot, and return that slot and the ballot."""
         self._observe(now)
         proposer = self._check_open()
         proposer.check_room(len(data), self.commit_index)
         return self._append(proposer, KIND_FRAMES, data), self.term
 
     def propose_config(self, change: ConfigChange, now: Nanoseconds) -> Index:
+        """Reserve the next slot for a membership change, and return that slot.
+
+        The change is proposed once all earlier slots are chosen. No other value is taken until it is chosen itself.
+        """
         self._observe(now)
         proposer = self._check_open()
         if self.commit_index < proposer.term_start:
@@ -184,6 +189,9 @@ class Paxos(Core):
             proposer.change_waits = b""
 
     def persisted(self, seq: int, now: Nanoseconds) -> None:
+        """Note that all writes up to `seq` are durable. A proposer may now commit, and a candidate count its own
+        promise.
+        """
         self._observe(now)
         self.unstable.persisted(seq)
         phase1, proposer = self.phase1, self.leadership
@@ -195,11 +203,11 @@ class Paxos(Core):
             self._maybe_lead(phase1)
 
     def _check_open(self) -> Proposer:
-        """Return this replica's phase 2.
+        """Return this replica's state as the proposer, if it takes new values now.
 
         Raises:
             NotLeader: This replica is not the leader.
-            Busy: Raised unless it is open for new values.
+            Busy: Leadership is being transferred, or a membership change is not chosen yet.
         """
         self._check_leader().check_stays()
         proposer = self.leadership
@@ -264,6 +272,7 @@ class Paxos(Core):
         return first and self.election_timer.attempts == 1 and (dead or self.term == 0)
 
     def _stand_at_once(self) -> None:
+        """Begin phase 1 without a trial, because the proposer has sent TimeoutNow."""
         self._prepare(transfer=self.term)
 
     def _prepare(self, *, transfer: Term = 0) -> None:
@@ -384,11 +393,16 @@ class Paxos(Core):
             self.unstable.sound()
 
     def _refuse(self, sender: ReplicaId) -> None:
+        """Tell the proposer of an older ballot which ballot this replica has promised."""
         self._outbox.after_persist.append((sender, Rejected(self.term)))
 
     # -- the acceptor: phase 1 -----------------------------------------------------------------------------------------
 
     def _handle_trial_prepare(self, sender: ReplicaId, message: TrialPrepare) -> None:
+        """Tell a candidate whether it would get a promise, without making one.
+
+        If it lacks chosen values, this may also send it a checkpoint; see `_leaves_behind`.
+        """
         removed = bool(self._removed_before(sender, message.commit_index + 1))
         granted = (
             # A higher number, not only a higher id: a proposer that was promised this number gets time for phase 1.
@@ -436,6 +450,7 @@ class Paxos(Core):
             self.election_at = max(self.election_at, self.now + self.election_timer.yield_delay())
 
     def _handle_prepare(self, sender: ReplicaId, message: Prepare) -> None:
+        """Promise a ballot and report the accepted values, or refuse (phase 1b). The reply waits for the disk."""
         bound = self._is_bound(sender) and not self._lets_go(message.transfer)
         behind = self._leaves_behind(sender, self._first_to_report(message))
         removed = self._removed_before(sender, message.first)
@@ -477,6 +492,7 @@ class Paxos(Core):
         return ballot_proposer(term) == sender and super()._follow(sender, term)
 
     def _handle_accept(self, sender: ReplicaId, message: Accept) -> None:
+        """Accept the proposer's values, learn which slots are chosen, and acknowledge (phase 2b)."""
         if not self._follow(sender, message.term):
             return
         first = message.first
@@ -572,6 +588,7 @@ class Paxos(Core):
                 self._count_trial(sender, message.granted, message.suspect)
 
     def _handle_promised(self, sender: ReplicaId, message: Promised) -> None:
+        """Take an acceptor's reply in phase 1: ask for the rest of its report, or see whether phase 1 is decided."""
         phase1 = self.phase1
         if phase1 is None or message.term != phase1.ballot:
             return
@@ -613,6 +630,11 @@ class Paxos(Core):
                 proposer.maybe_finish_transfer(self._outbox.messages)
 
     def _maybe_commit(self, leadership: Leadership) -> None:
+        """Advance the commit index over the chosen slots, and take the next step of a membership change.
+
+        That step is to propose a waiting change, to seal a chosen one with a no-op, to repeat phase 1 behind a
+        recovered one, or to step down after this replica's own removal.
+        """
         proposer = self.leadership
         assert proposer is leadership and proposer is not None
         index = proposer.chosen_index()
@@ -658,6 +680,7 @@ class Paxos(Core):
         return super()._check_quorum(leadership)
 
     def _open_round(self, leadership: Leadership) -> None:
+        """Send heartbeats and, while a phase 1 lasts, repeat its request to the voters that have not completed it."""
         super()._open_round(leadership)
         phase1 = self.phase1
         if phase1 is not None and self.leadership is leadership:

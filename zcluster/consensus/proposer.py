@@ -169,11 +169,12 @@ class Proposer(Leadership):
         return progress.counted_index if self.opening else progress.match_index
 
     def meet(self, sender: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
+        """Note a peer's new incarnation, and forget which slots beyond a gap its predecessor had accepted."""
         self._beyond.pop(sender, None)
         super().meet(sender, incarnation, now)
 
     def handle_accepted(self, sender: ReplicaId, message: Accepted, now: Nanoseconds) -> bool:
-        """Return whether more slots may now be chosen."""
+        """Record which slots an acceptor has accepted. Return whether more slots may now be chosen."""
         progress, last_index = self.progress[sender], self._log.last_index
         ended = progress.note_repair(message.repair, self._repair_target())
         if message.last > last_index:
@@ -201,6 +202,7 @@ class Proposer(Leadership):
         return quorum.reached_by(values, self._quorum(len(values)))
 
     def _repair_target(self) -> Index:
+        """Return the slot that a damaged acceptor must reach to leave repair mode; NEVER until the ballot is open."""
         return self._log.last_index if self.opening else NEVER
 
     def _request(self, next_index: Index, commit_index: Index, entries: Sequence[Entry]) -> AppendRequest | Accept:

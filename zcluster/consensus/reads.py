@@ -25,7 +25,10 @@ OPEN_ROUNDS_MAX: Final = 64
 
 
 class Round(NamedTuple):
-    """`commit_index`: as known when the round was sent, 0 before the first commit of the term."""
+    """One round of heartbeats, with the `tokens` of the reads that it confirms.
+
+    `commit_index` is the one known when the round was sent, and 0 before the first commit of the term.
+    """
 
     number: int
     sent_at: Nanoseconds
@@ -72,6 +75,7 @@ class Rounds:
 
     @property
     def unconfirmed(self) -> bool:
+        """Whether any round still waits for the replies of a majority."""
         return bool(self._open)
 
     @property

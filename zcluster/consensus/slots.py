@@ -21,7 +21,10 @@ from zcluster.consensus.log import Log, UnstableLog
 
 
 class Slots(Log):
-    """scattered: values above last_index + 1, behind a hole. Unlike in a Raft log, terms may rise and fall."""
+    """The values that a Paxos acceptor has accepted, as a log that may have holes.
+
+    `scattered` holds the values behind a hole, by index. Unlike in a Raft log, terms may rise and fall.
+    """
 
     __slots__ = ("scattered",)
 
@@ -31,7 +34,7 @@ class Slots(Log):
 
     @classmethod
     def recover(cls, snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> Slots:
-        """From the disk's entries: ascending, perhaps with holes.
+        """Build the slots from the disk's entries, which ascend and may have holes.
 
         Entries up to the checkpoint are dropped: they may be values that were accepted but never chosen, and must not
         be reported in place of the chosen ones.
@@ -49,7 +52,7 @@ class Slots(Log):
 
     @property
     def highest_ballot(self) -> Term:
-        """Of all slots above the base; 0 without any."""
+        """The highest ballot of all slots above the base; 0 without any."""
         return max((*self._terms, *(entry.epoch for entry in self.scattered.values())), default=0)
 
     def get(self, index: Index) -> Entry | None:
@@ -67,7 +70,7 @@ class Slots(Log):
         return None if entry is None else entry.epoch
 
     def highest_stored_ballot(self, first: Index) -> Term:
-        """Of the slots from `first` > base_index on that have left memory; 0 without any."""
+        """Return the highest ballot of the slots from `first` > base_index on that have left memory; 0 without any."""
         return max(self._terms[first - self.base_index - 1 : self.stored_index - self.base_index], default=0)
 
     def held_after(self, index: Index) -> list[Entry]:
@@ -123,7 +126,10 @@ class Slots(Log):
 
 
 class UnstableSlots(UnstableLog):
-    """durable_index: at a proposer, up to where its own acceptances under its ballot are on disk."""
+    """Collects what a Paxos acceptor has yet to write to its disk.
+
+    At a proposer, `durable_index` says up to where its own acceptances under its ballot are on disk.
+    """
 
     __slots__ = ("_accepted",)
 
@@ -132,6 +138,7 @@ class UnstableSlots(UnstableLog):
         self._accepted: list[Entry] = []
 
     def accepted(self, run: Sequence[Entry]) -> None:
+        """Queue accepted values for the next write."""
         self._accepted.extend(run)
 
     def begin_ballot(self, chosen: Index) -> None:
@@ -150,8 +157,10 @@ class UnstableSlots(UnstableLog):
         self._chosen = index
 
     def sound(self) -> None:
+        """Record with the next write that this replica is no longer suspected of having lost values in a power cut."""
         self._sound = True
 
     def _unwritten(self, log: Log) -> tuple[Entry, ...]:
+        """Return the values that were accepted since the last write, and empty that queue."""
         accepted, self._accepted = self._accepted, []
         return tuple(accepted)
