@@ -103,7 +103,7 @@ def write_backup(
     read_file: ReadFile = no_files,
     progress: Progress = lambda done, size: None,
 ) -> Manifest:
-    """Complete at `target`, or nothing there that was not there before.
+    """Write a backup file. It appears at `target` only when it is complete, verified and synced.
 
     Args:
         manifest: size and digest are filled in here, from what has arrived in the file.
@@ -114,8 +114,8 @@ def write_backup(
         The manifest as written.
 
     Raises:
-        Conflict: There is a file.
-        InvalidInput: Cannot be written there.
+        Conflict: `target` exists, and `force` is not set.
+        InvalidInput: The path is a directory, its directory is missing, or permission is denied.
         StorageError: Stored data cannot be read or written.
     """
     temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
@@ -162,8 +162,10 @@ def stream_backup(
     read_file: ReadFile = no_files,
     progress: Progress = lambda done, size: None,
 ) -> Manifest:
-    """Write the same bytes to a pipe, from which nothing can be read back: so the checkpoint is checked before the
-    first byte is written, and its digest once more while writing. Files are checked as they are read.
+    """Write a backup to a pipe.
+
+    Nothing can be read back from a pipe, so the checkpoint is checked before the first byte is written, and its digest
+    once more while writing. Files are checked as they are read.
 
     Args:
         write: takes all that it is given, or raises OSError.
@@ -246,11 +248,12 @@ def _publish(disk: Disk, temporary: Path, target: Path, *, force: bool) -> None:
 
 
 def refusal(target: Path) -> Conflict:
-    """What to say when there is a file already."""
+    """Return the error for a backup whose target exists already."""
     return Conflict(f"{target} already exists (--force replaces it)")
 
 
 def _describing(manifest: Manifest, checkpoint: CheckpointReader, digest: str) -> Manifest:
+    """Return a copy of the manifest with the format, sizes and digest of this checkpoint and its files."""
     return msgspec.structs.replace(
         manifest,
         format=BACKUP_FORMAT if checkpoint.files else 1,
@@ -319,7 +322,7 @@ def _digest(pieces: Iterable[tuple[int, bytes]]) -> str:
 
 
 def _pieces(reader: CheckpointReader) -> Iterator[tuple[int, bytes]]:
-    """(bytes read so far, these)"""
+    """Yield a checkpoint's raw bytes in pieces, each as (bytes read so far, piece)."""
     offset = 0
     while data := reader.read(offset, PIECE_BYTES):
         offset += len(data)

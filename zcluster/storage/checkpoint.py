@@ -102,6 +102,7 @@ class TemporaryFile:
             raise storage_error("write", self.path, error) from error
 
     def publish(self) -> Path:
+        """Sync and close the file, give it its final name durably, and return that path."""
         try:
             self._disk.fdatasync(self._handle)
             self._close()
@@ -161,6 +162,7 @@ class CheckpointReader:
             self._disk.close(handle)
 
     def read(self, offset: int, size: int) -> bytes:
+        """Return up to `size` raw, unchecked bytes, from `offset` counted from the checkpoint's beginning."""
         try:
             return self._disk.pread(self._handle, max(min(size, self.size - offset), 0), self._base + offset)
         except OSError as error:
@@ -321,7 +323,7 @@ class CheckpointWriter:
             raise
 
     def write(self, chunk: bytes) -> None:
-        """Any size up to 128 MiB, boundaries are kept.
+        """Append one chunk of up to 128 MiB. A reader gets it back as one chunk.
 
         Raises:
             StorageError: Stored data cannot be read or written.
@@ -333,7 +335,7 @@ class CheckpointWriter:
         self._bytes += len(chunk)
 
     def finish(self) -> Path:
-        """Footer, sync, rename, sync of the directory.
+        """Write the footer, sync the file, give it its final name durably, and return that path.
 
         Raises:
             StorageError: Stored data cannot be read or written.
@@ -402,10 +404,10 @@ class CheckpointReceiver:
         return self._file.offset
 
     def write(self, offset: int, data: bytes) -> bool:
-        """One piece, in order. True when `size` bytes are there.
+        """Append the next piece, and return whether all `size` bytes have arrived.
 
         Raises:
-            Corrupt: Wrong offset.
+            Corrupt: The piece does not follow the previous one, or extends past `size`.
             StorageError: Stored data cannot be read or written.
         """
         if offset != self._file.offset or offset + len(data) > self.size:
@@ -508,7 +510,7 @@ class BackgroundCheckpoint:
         self._thread.join()
 
     def result(self) -> Path | None:
-        """None: not done yet.
+        """Return the path of the completed checkpoint, or None while it is being written.
 
         Raises:
             StorageError: If it failed or was aborted.
@@ -536,6 +538,7 @@ class BackgroundCheckpoint:
         self._notify()
 
     def _fail(self, error: Exception) -> None:
+        """Keep the error for `result`, and make `room` ample, so that the event loop never waits for this thread."""
         if not isinstance(error, StorageError):
             wrapped = StorageError(f"checkpoint {self.meta.index}: {error!r}")
             wrapped.__cause__ = error

@@ -236,6 +236,7 @@ class FileDirectory:
         return held
 
     def _create(self) -> None:
+        """Create the directory and sync its name, on the first call and whenever it has disappeared since."""
         if not self._created:
             with self._translating("create"):
                 self._disk.make_directory(self.path)
@@ -257,6 +258,7 @@ class FileDirectory:
 
     @contextmanager
     def _translating(self, action: str) -> Iterator[None]:
+        """Turn an OSError in the block into a StorageError that names `action`."""
         try:
             yield
         except OSError as error:
@@ -286,6 +288,7 @@ class _Reader:
             raise Corrupt(self._path, last, "the file does not end with the checksum in its name")
 
     def read_at(self, offset: int, size: int) -> bytes:
+        """Return a range of the content, after checking the pages that it touches against their checksums."""
         assert 0 <= offset <= offset + size <= self._file.size_bytes, "a range outside the file"
         if not size:
             return b""
@@ -297,6 +300,7 @@ class _Reader:
         return pages[offset - begin : offset - begin + size]
 
     def _crc_after(self, page: int) -> int:
+        """Read the stored running checksum up to the end of a page; 0 before the first page."""
         if page < 0:
             return 0
         return int.from_bytes(self._pread(self._file.size_bytes + page * CRC.size, CRC.size), "little")

@@ -432,6 +432,7 @@ def _start_at(chain: Chain, segment: Segment, watermark: SyncWatermark | None) -
 
 
 def _reaches(segment: Segment, end: int) -> bool:
+    """Return whether a segment has a valid header, and an unbroken run of frames of which one ends at `end`."""
     return segment.header is not None and segment.has_frame_end(end)
 
 
@@ -493,9 +494,9 @@ class Replay:
         `data_from` leave their clients' data on disk.
 
         Raises:
-            Corrupt: The stored data is damaged.
+            Corrupt: A frame's records do not fill it exactly, or a start mark is unreadable.
             FormatTooNew: The data was written by a newer version of zcluster.
-            OSError: A system call failed.
+            OSError: The segment's file cannot be read.
         """
         segment = kept.segment
         self.highest = max(self.highest, kept.header.floor)
@@ -847,7 +848,7 @@ class _Recovery:
         wal.append([WriteBatch(seq=0, snapshot=checkpoint.meta)])
 
     def _preserve(self, chain: Chain) -> None:
-        """Copy the segment that stays in use up to the damage: the log may overwrite it one day."""
+        """Copy the last segment that stays in use to `*.damaged`, because the log may overwrite it one day."""
         for kept in chain.kept[-1:]:
             copy = kept.segment.path.with_name(kept.segment.path.name + DAMAGED)
             handle = self._disk.open(copy, create=True)

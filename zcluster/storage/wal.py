@@ -125,6 +125,7 @@ class Segment(msgspec.Struct, frozen=True):
         return end in self.scan.ends
 
     def corrupt(self) -> Corrupt:
+        """Return, without raising it, the error that says where this segment stops being readable."""
         if self.header is None:
             return Corrupt(self.path, 0, "the segment header is not readable")
         return Corrupt(self.path, self.scan.end, "a record of the log that had been synced is not readable")
@@ -204,8 +205,8 @@ def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segm
 
     Raises:
         FormatTooNew: The data was written by a newer version of zcluster.
-        WrongCluster: The data belongs to another cluster, replica or engine, or is missing.
-        OSError: A system call failed.
+        WrongCluster: The segment's header names another cluster.
+        OSError: The file cannot be opened or read.
     """
     data = read_bytes(disk, path)
     if data is None:
@@ -235,11 +236,11 @@ def read_segments(disk: Disk, wal: Path, digest: bytes) -> list[Segment]:
 
 
 def read_watermark(disk: Disk, wal: Path, digest: bytes) -> SyncWatermark | None:
-    """None if there is none or it is not whole: then the log has to speak for itself.
+    """Read the sync watermark. Return None if it is missing or damaged; recovery then relies on the log alone.
 
     Raises:
         FormatTooNew: The data was written by a newer version of zcluster.
-        OSError: A system call failed.
+        OSError: The watermark's file cannot be opened or read.
     """
     path = wal / WATERMARK
     if not disk.exists(path):
@@ -252,6 +253,7 @@ def read_watermark(disk: Disk, wal: Path, digest: bytes) -> SyncWatermark | None
 
 
 def _unread(strays: list[LogFrame], damaged: bool) -> Scan:
+    """Return the scan of a segment in which no frame counts as read."""
     return Scan(array("I"), array("I"), None, 0, strays, damaged)
 
 
@@ -459,6 +461,11 @@ class Wal:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _write_frame(self, parts: Sequence[bytes], state: WalState) -> int:
+        """Write the records as one frame, beginning a new segment if necessary, and return the bytes written.
+
+        The start mark is put first in a new segment and in the first frame of a start. Zeros that fill the file ahead
+        may go with the same write, and are not counted.
+        """
         records = list(parts)
         if self._start_pending:
             records.insert(0, record.start_record(self.start))
@@ -495,7 +502,7 @@ class Wal:
         self._write_watermark()
 
     def _write_watermark(self) -> None:
-        """Rule 5. It is synced only if the hard state has changed."""
+        """Write to the watermark's file how far the log is synced. Sync it only if the hard state has changed."""
         watermark, before = SyncWatermark(self._segments[-1].id, self._synced, self.state), self._watermark
         if watermark == before:
             return
@@ -519,7 +526,7 @@ class Wal:
         return self._offset + FRAME_HEADER_BYTES + payload_bytes <= max(self.segment_bytes, self._filled)
 
     def _finish_segment(self) -> None:
-        """Rule 1: sync it to its end, so that everything before the next header is certain."""
+        """Sync and close the active segment, so that everything before the next segment's header is certain."""
         self.sync()
         self._segments[-1].size = self._filled
         self._link = (self._segments[-1].id, self._offset)
@@ -527,7 +534,7 @@ class Wal:
         self.disk.close(handle)
 
     def _begin_segment(self, link: tuple[int, int]) -> bytes:
-        """Rule 2: create the file and sync its name. Returns the header that goes before the first frame."""
+        """Create the next segment's file and sync its name. Return the header that goes before the first frame."""
         segment_id = self._next_id
         path = self.directory / segment_name(segment_id, self._highest)
         self._attempt("create", path, self._create, path)
@@ -537,6 +544,7 @@ class Wal:
         return encode_segment_header(SegmentHeader(segment_id, *link, self._highest), self._digest)
 
     def _create(self, path: Path) -> None:
+        """Open a new segment's file as the active one, reusing a spare file if there is one."""
         if self._spares:
             self.disk.rename(self._spares.pop(), path)
         self._handle = self.disk.open(path, create=True)
@@ -544,6 +552,7 @@ class Wal:
         self._filled = self.disk.size(self._handle)
 
     def _recycle(self, segment: LiveSegment) -> None:
+        """Keep a trimmed segment's file as a spare, or delete it if there are enough spares or it is oversized."""
         if len(self._spares) >= SPARES_MAX or segment.size > 2 * self.segment_bytes:
             self.disk.unlink(segment.path)
             return
@@ -552,7 +561,7 @@ class Wal:
         self._spares.append(spare)
 
     def _attempt(self, action: str, path: Path, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
-        """Rule 4: try once, and after a failure never again."""
+        """Make a disk call. An OSError becomes a StorageError, which every later call raises without trying."""
         if self.failed is not None:
             raise self.failed
         try:

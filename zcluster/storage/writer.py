@@ -144,6 +144,7 @@ class _Executor:
         self._wal.trim(keep_from)
 
     def _stop_cleanly(self) -> None:
+        """Sync the log, append the mark of a clean stop, and sync that too."""
         self._sync()
         self._wal.mark_clean_stop(self._clock())
         self._sync_and_publish()
