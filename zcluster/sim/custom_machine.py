@@ -139,6 +139,7 @@ class CustomPromises:
             raise Violation("client", f"{call.ops} ended with {error!r}")
 
     def _judge_write(self, call: Call, value: Any) -> None:
+        """Match an acknowledged write with an execution after the call's floor that no other call has claimed."""
         key = wire.encode(call.ops[0])
         claimed = self._claimed.setdefault(key, [])
         for execution in self.model.executed.get(key, ()):
@@ -153,6 +154,7 @@ class CustomPromises:
         return self.model.executed[key].count(execution)
 
     def _judge_read(self, call: Call, value: Any) -> None:
+        """Check that a state which the read's consistency level permits gives this answer."""
         low, found = self.floors.lowest(call), None
         for index, answer in self.model.answers(call.ops[0], low):
             if answer == value:

@@ -212,6 +212,7 @@ class AppliedLog:
             self._replay(index, applied)
 
     def _replay(self, index: Index, applied: Applied) -> None:
+        """Record an entry as the newest applied one, and execute it on the model, which checks its answers."""
         self.entries[index] = applied
         self.highest = index
         applied.execute(self.model, index)
@@ -255,6 +256,7 @@ class WatchedMachine:
         self._know(self.inner.version)
 
     def _know(self, version: int) -> None:
+        """Adopt a cluster version, and report it to the log."""
         self._version = version
         self._log.upgraded(version)
 
@@ -568,6 +570,7 @@ class KeyValueModel(FrameModel):
         return swapped
 
     def _count(self, index: Index, op: list[Any]) -> int:
+        """Execute an increment, and return the new number."""
         old = self.values.get(op[1], b"0")
         if re.fullmatch(rb"-?[0-9]{1,19}", old) is None:
             raise Refused(wire.E_NOT_A_NUMBER)
@@ -602,6 +605,10 @@ class KeyValueModel(FrameModel):
             raise Refused(wire.E_TOO_LARGE)
 
     def _change(self, key: str, value: bytes | None, *, stays_tied: bool = False) -> int:
+        """Set a key, or delete it if `value` is None, and return the new revision. Growth beyond the quota is refused.
+
+        The key loses its lease or ttl, unless `stays_tied`.
+        """
         if self.quota_bytes and value is not None and not self._in_transaction:
             replaced_bytes = len(self.values[key]) if key in self.values else -len(key) - KEY_OVERHEAD_BYTES
             self._check_quota(self.size_bytes, self.size_bytes + len(value) - replaced_bytes)
@@ -649,6 +656,7 @@ class KeyValueModel(FrameModel):
         self.tied[key], self.ttls[key] = self.OWN, Ttl(ttl_ms, self._ttl_starts, index)
 
     def _count_with_ttl(self, index: Index, op: list[Any]) -> int:
+        """Execute an increment that also starts a ttl, unless the key has a ttl or a lease already."""
         _, key, _, ttl_ms = op
         if key in self.tied:
             return self._count(index, op)
@@ -750,12 +758,14 @@ class KeyValueModel(FrameModel):
         self._versions = len(self.changes)
 
     def _note_moment(self, index: Index) -> None:
+        """Remember the revision and the ttls after the entry at `index`, for checking reads later."""
         ttls_ms = {key: self.ttls[lease or key].ms for key, lease in self.tied.items()}
         if self._moments[-1].since == index:
             self._moments.pop()  # reads see whole entries only
         self._moments.append(Moment(index, self.revision, ttls_ms))
 
     def _moments_between(self, low: Index, high: Index) -> list[Moment]:
+        """Return the moments that were in force at any index from `low` to `high`."""
         first, end = (bisect_right(self._moments, index, key=attrgetter("since")) for index in (low, high))
         return self._moments[first - 1 : end]
 
@@ -847,6 +857,7 @@ class KeyValueModel(FrameModel):
         return None
 
     def _exists_since(self, key: str, low: Index, high: Index) -> Index | None:
+        """Return the first index in [low, high] after which the key exists, or None."""
         indices, values = self._version_index[key], self._version_value[key]
         for position in range(bisect_right(indices, low) - 1, len(indices)):
             if indices[position] > high:

@@ -70,6 +70,7 @@ class PaxosCheckers(Checkers):
         """Do nothing: a change is in force only when it is chosen."""
 
     def _match(self, replica: ReplicaId, entry: Entry, previous_term: Term | None) -> None:
+        """Check that a slot has one value under each ballot, and that no later ballot changes a chosen value."""
         if (entry.index, entry.epoch) not in self._written:
             self.configurations.proposed(replica, entry)
         super()._match(replica, entry, None)
@@ -137,6 +138,7 @@ class PaxosCheckers(Checkers):
             self._check_acknowledged(replica, message)
 
     def _check_acknowledged(self, replica: ReplicaId, message: Accepted) -> None:
+        """Check that every slot that an acceptor acknowledges is on its disk, or known to it as chosen."""
         model, accepted = self.replicas[replica], self._accepted[replica]
         if model.repair and not message.repair:
             raise Violation("repair", f"{replica} is damaged, but its acknowledgements count")
@@ -153,6 +155,7 @@ class PaxosCheckers(Checkers):
     # -- steps --------------------------------------------------------------------------------------------------------
 
     def _elected(self, replica: ReplicaId, core: Core) -> None:
+        """Record a new proposer, and check that the ballot is its own and that enough acceptors have promised it."""
         term, slots = core.term, core.log
         assert isinstance(slots, Slots)
         self.elections += 1
@@ -195,6 +198,7 @@ class PaxosCheckers(Checkers):
         return self.with_data(replica, index, slots.term(index) or 0)
 
     def _commit(self, replica: ReplicaId, core: Core, model: ReplicaModel, after: invariants.CoreSummary) -> None:
+        """Check the slots that a replica has newly learned as chosen, against the values that others have learned."""
         slots = core.log
         assert isinstance(slots, Slots)
         for index in range(max(model.committed, slots.base_index) + 1, after.commit_index + 1):
@@ -230,6 +234,7 @@ class PaxosCheckers(Checkers):
         self._compare_with_log(index, entry.epoch)
 
     def _check_members(self, replica: ReplicaId, core: Core, model: ReplicaModel) -> None:
+        """Check a newly opened ballot, the turn's proposals, and that the core uses the chosen configuration."""
         self._check_opened(replica, core)
         self.configurations.check_proposed(self.highest)
         expected = self.configurations.in_force(core.commit_index + 1)
@@ -317,6 +322,7 @@ class ChosenConfigurations(Configurations):
         self._known[replica] = max(self._known.get(replica, 0), chosen)
 
     def is_sealed(self, configuration: Configuration) -> bool:
+        """Return whether an accept quorum of a configuration's voters knows on disk that it is chosen."""
         knowing = sum(self._known.get(voter, 0) >= configuration.index for voter in configuration.voters)
         return knowing >= accept_quorum_size(len(configuration.voters), configuration.accept_quorum)
 

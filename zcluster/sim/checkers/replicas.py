@@ -110,6 +110,7 @@ class Checkers:
     # -- the disk -----------------------------------------------------------------------------------------------------
 
     def submitted(self, replica: ReplicaId, batch: WriteBatch) -> None:
+        """Note a batch that a replica hands to its disk, and check its vote, entries and configurations."""
         model = self.replicas[replica]
         model.pending.append(batch)
         if batch.repair is not None:
@@ -184,6 +185,7 @@ class Checkers:
             model.highest = max(model.highest, model.last_index)
 
     def _on_disk(self, replica: ReplicaId, hard: HardState) -> None:
+        """Record the vote in a hard state that has reached a replica's disk, and check that the term has no other."""
         if hard.voted_for:
             known = self._votes.setdefault((replica, hard.term), hard.voted_for)
             if known != hard.voted_for:
@@ -231,6 +233,7 @@ class Checkers:
         return self.initial if replica in self.initial.voters else NO_MEMBERS
 
     def _begin_life(self, model: ReplicaModel, found: RecoveredStore, last: Index) -> None:
+        """Reset a replica's model to what its new process has recovered."""
         model.hard_state = found.hard_state
         model.last_index = model.highest = last
         model.snapshot_index = found.checkpoint.index if found.checkpoint else 0
@@ -264,6 +267,7 @@ class Checkers:
             model.acknowledged = max(model.acknowledged, (message.term, message.match_index))
 
     def _check_vote(self, replica: ReplicaId, candidate: ReplicaId, term: Term) -> None:
+        """Check that a vote that is being sent is on the voter's disk, and that the voter is not in repair mode."""
         if self.replicas[replica].repair:
             raise Violation("repair", f"{replica} is damaged and votes in {term}")
         found = self._votes.get((replica, term))
@@ -298,6 +302,7 @@ class Checkers:
         model.voters = current.voters
 
     def _elected(self, replica: ReplicaId, core: Core) -> None:
+        """Record a new leader, and check for one leader a term, no other lease, a majority and a complete log."""
         term = core.term
         self.elections += 1
         known = self.leaders.setdefault(term, replica)
@@ -332,6 +337,7 @@ class Checkers:
         self.replicas[replica].core = None
 
     def _commit(self, replica: ReplicaId, core: Core, model: ReplicaModel, after: invariants.CoreSummary) -> None:
+        """Check the entries that a replica's turn has newly committed."""
         log = core.log
         if after.role == LEADER and log.term(after.commit_index) != after.term:
             raise Violation(
@@ -350,6 +356,7 @@ class Checkers:
     def _commit_one(
         self, replica: ReplicaId, index: Index, term: Term, configurations: list[tuple[ReplicaId, ...]]
     ) -> None:
+        """Record the first commit of an index, and check that a majority of one of `configurations` has it on disk."""
         if index in self.committed:
             raise Violation(
                 "state-machine safety", f"{replica} commits {index} of term {term}, known is {self.committed[index]}"
@@ -371,6 +378,7 @@ class Checkers:
         self._compare_with_log(index, term)
 
     def _compare_with_log(self, index: Index, term: Term) -> None:
+        """Check that the frames applied at `index`, if any, are those of the entry that was committed there."""
         applied, written = self.applied_log.entries.get(index), self._written.get((index, term))
         if applied is None or written is None:
             return
@@ -572,13 +580,14 @@ class Configurations:
                 raise Violation("stranger's change", f"{replica} appends {after} before a commit in term {term}")
 
     def committed_at(self, index: Index, term: Term) -> None:
+        """Note that an entry is committed. If it holds a configuration, that becomes `committed`."""
         found = self._written.get((index, term))
         if found is not None:
             self.changes += 1
             self.committed = found
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Check a configuration that a client was told is in force.
+        """Check a configuration that a client was told is in force. Raft needs no check; Paxos overrides this.
 
         Raises:
             Violation: A checked invariant does not hold.

@@ -71,6 +71,7 @@ class ModelStream(NamedTuple):
         return len(self.records)
 
     def without(self, first: int, first_max: int) -> ModelStream:
+        """Return the stream with the records below `first` certainly removed, and those below `first_max` perhaps."""
         return self._replace(first=max(self.first, first), first_max=max(self.first_max, first, first_max))
 
     def retained(self, now_ms: int) -> ModelStream:
@@ -211,6 +212,7 @@ class StreamsModel:
         return self._narrow(name, answer).first
 
     def _narrow(self, name: str, first: Any) -> ModelStream:
+        """Check the first offset that the machine reported against the model's bounds, and adopt it as exact."""
         stream = self.stream(name)
         if type(first) is not int or not stream.first <= first <= stream.first_max:
             raise Violation("retention", f"{name} begins at {first}, not from {stream.first} to {stream.first_max}")

@@ -141,6 +141,7 @@ class Contender(Holder):
             lease.give_up()  # mark it as ended for those that still refer to it; this calls no `on_lost` callback
 
     def _take(self, lease: SimulatedLease) -> None:
+        """Begin to queue for the lock. The lease is requested in the same pipeline that joins the queue."""
         pipeline = Pipeline()
         asked_at = self._world.now
         pipeline.add(tuple(lease.request()), lambda _: self._leaves or self._hold(lease, asked_at))
@@ -148,6 +149,7 @@ class Contender(Holder):
         self._advance(lease, steps, partial(next, steps))
 
     def _turn(self, pipeline: Pipeline, lease: SimulatedLease) -> Steps[Claim]:
+        """Yield the steps that join the lock's queue, wait until it is this caller's turn, and take the lock."""
         clock_ns = self._world.now + self._random.choice(CLOCK_ERRORS_MS) * MS
         ticket = yield from self._queue.join(pipeline, lease, self._value().decode(), clock_ns)
         if not ticket.admitted:
@@ -180,6 +182,8 @@ class Contender(Holder):
     def _read_in_turn(
         self, lease: SimulatedLease, steps: Steps[Claim], requests: deque[Request], results: list[Any]
     ) -> None:
+        """Send the reads one after the other, and resume the steps with all results or with the first error."""
+
         def answered(answer: Any) -> None:
             if isinstance(answer, Exception):
                 self._advance(lease, steps, partial(steps.throw, answer))
@@ -200,6 +204,7 @@ class Contender(Holder):
     # -- waiting ------------------------------------------------------------------------------------------------------
 
     def _await(self, lease: SimulatedLease, steps: Steps[Claim], awaited: Change) -> None:
+        """Watch for the change that the steps wait for. The loss of the lease ends the wait too."""
         watch = SimulatedWatch(
             self._client, awaited.prefix, awaited.since, partial(self._take_changes, lease, steps, awaited)
         )
@@ -241,6 +246,7 @@ class Contender(Holder):
     # -- a turn -------------------------------------------------------------------------------------------------------
 
     def _enter(self, claim: Claim) -> None:
+        """Check that no other caller holds the lock, and schedule the writes under it and the end of the lease."""
         self.claim = claim
         if self.holds:
             self.turns += 1
@@ -259,6 +265,7 @@ class Contender(Holder):
             self._ask((wire.OP_TRANSACT, wire.encode(([(claim.key, claim.token)], [put], []))), self._written)
 
     def _written(self, answer: Any) -> None:
+        """Count a write whose fencing comparison failed."""
         self.refused += answer == [False, []]
 
 

@@ -66,7 +66,7 @@ class SimulatedLease(HeldLease):
 
 
 class SimulatedWatch(Reader):
-    """told: changes up to this revision were judged. `take` gets each answer."""
+    """A watch that passes each answer to `take`. The changes up to the revision `told` have been checked."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class Holder(ABC):
 
     @property
     def is_content(self) -> bool:
-        """Return whether it has received every change."""
+        """Whether its watch has received every change. A holder without a watch always has."""
         return True
 
     def begin(self) -> None:
@@ -196,6 +196,7 @@ class Holder(ABC):
         self.lost += 1
 
     def _leave_lease(self) -> None:
+        """Revoke or abandon the lease, and take another later. After `leave` or `end`, this does nothing."""
         if self._leaves:
             return
         lease = self.lease
@@ -302,6 +303,7 @@ class Tenant(Holder):
             judge()
 
     def _skip_gap(self, watch: SimulatedWatch, revision: int) -> None:
+        """Check that `Compacted` was justified, and watch again from the revision that it names."""
         self._judge(watch, [])
         self._check_gap(watch, revision)
         self._watch_from(watch.prefix, revision, previous=watch.previous)
@@ -312,6 +314,7 @@ class Tenant(Holder):
         self._world.after(pause * MS, watch.ask)
 
     def _judge(self, watch: SimulatedWatch, changes: Sequence[Change]) -> None:
+        """Check that a watch has reported exactly the model's changes since `told`, and advance `told`."""
         right = self.model.changed_between(watch.prefix, watch.told, watch.revision)
         if changes != right:
             where = f"{watch.prefix!r} from {watch.told} to {watch.revision}"
@@ -348,6 +351,7 @@ class Terms:
         log.on_first = self._applied
 
     def _applied(self, index: Index) -> None:
+        """Note when ttls began, and check expiries and holders. Called when the first replica applies an entry."""
         model, now = self._log.model, self._world.now
         assert isinstance(model, KeyValueModel)
         for lease, ttl in model.ttls.items():

@@ -68,7 +68,7 @@ class Cluster:
         return max(found)[1] if found else 0
 
     def all_sync_until(self) -> Nanoseconds:
-        """Return the time since which some process has been down or paused, and so has synced nothing."""
+        """Return the time up to which all processes were syncing: since when one is down or paused, or else now."""
         return min(self._world.now, *(node.idle_since for node in self.present()))
 
     def lives(self) -> list[Life]:
@@ -131,6 +131,7 @@ class Cluster:
         self.loop.begin(life)
 
     def _begin(self, node: Node) -> Life:
+        """Recover a node's store and build its new process, with the production code in `node.start`."""
         options, disk = self.options, node.disk
         store = self.open_store(node, disk, options.core.memory_bytes_max)
         found = store.recovered
@@ -305,6 +306,7 @@ class Cluster:
             self.loop.poke(node.life)
 
     def _notice(self, life: Life, replica: ReplicaId, incarnation: int) -> None:
+        """Tell a surviving process that the incarnation of a peer that it watches has exited."""
         if life.node.life is life and life.watched.get(replica) == incarnation:
             self._world.trace.add(self._world.now, life.node.id, "exit notice")
             life.lost.append((replica, incarnation))

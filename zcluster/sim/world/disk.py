@@ -46,6 +46,7 @@ class Inode:
         self.older: dict[int, bytes] = {}
 
     def store(self, data: bytes, offset: int) -> None:
+        """Write into the page cache, and mark the touched units as dirty. A gap before `offset` gets zeros."""
         if not data:
             return
         current = self.current
@@ -334,6 +335,7 @@ class SimulatedDisk:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _later(self, change: _Change) -> None:
+        """Apply a directory change to the page cache now; it becomes durable later, at `fsync_directory`."""
         change.apply(self.current)
         self.pending.append(change)
 

@@ -297,11 +297,13 @@ class Faults:
     # -- network ------------------------------------------------------------------------------------------------------
 
     def _lossy(self, fault: Fault, draw: Random) -> None:
+        """Lose and duplicate a share of all messages."""
         self._network.loss = draw.random() * 0.3
         self._network.duplication = draw.random() * 0.5
         self._later(fault.span, self._mend_links)
 
     def _slow_links(self, fault: Fault, draw: Random) -> None:
+        """Delay a share of all messages, by up to four election timeouts."""
         self._network.slow = draw.random() * 0.3
         self._network.slow_max = int(draw.random() * 4 * self._election_timeout)
         self._later(fault.span, self._mend_links)
@@ -313,6 +315,7 @@ class Faults:
         self._later(fault.span, self._network.mend, node.id)
 
     def _flaky(self, fault: Fault, draw: Random) -> None:
+        """Lose a share of the messages from and to one node."""
         node = self._any_node(draw)
         self._network.flaky_nodes[node.id] = draw.choice((0.05, 0.3, 0.7))
         self._later(fault.span, self._network.mend, node.id)
@@ -332,9 +335,11 @@ class Faults:
             self._later(fault.span, self._network.heal, self._partition_count)
 
     def _reachable(self) -> list[int]:
+        """Return the ids of the nodes that run or may run again, regardless of partitions."""
         return [node.id for node in self._cluster.present()]
 
     def _flap(self, key: int, pairs: list[tuple[int, int]], period: Nanoseconds, end: Nanoseconds) -> None:
+        """Heal a cut after half a period, and repeat cutting and healing until `end`."""
         self._later(period // 2, self._network.heal, key)
         if self._world.now + period < end:
             self._later(period, self._network.cut, key, pairs)
@@ -353,6 +358,7 @@ class Faults:
         self._crash(self._any_node(draw), draw.choice(("nothing", "random", "random")), fault)
 
     def _crash(self, node: Node, keep: str | None, fault: Fault) -> None:
+        """Crash a node, and restart it when the fault's span is over. `keep` is that of `Cluster.crash`."""
         self._cluster.crash(node.id, keep)
         self._later(fault.span, self._cluster.start, node.id)
 
@@ -365,6 +371,7 @@ class Faults:
         self._later(fault.span + 10 * MS, self._cluster.start, node.id)
 
     def _crash_in_start(self, fault: Fault, draw: Random) -> None:
+        """Kill a process, and let its next start crash in a call that changes the disk."""
         node = self._any_node(draw)
         self._cluster.crash(node.id)
         node.disk.crash_after = draw.choice((1, 2, 3, 5, 8))
@@ -379,6 +386,7 @@ class Faults:
             self._stop_waiting(node)
 
     def _stop_waiting(self, node: Node) -> None:
+        """Cancel a crash that was arranged at a node's disk and has not happened yet."""
         node.disk.crash_after = None
 
     def _power_cut(self, fault: Fault, draw: Random) -> None:
@@ -422,6 +430,7 @@ class Faults:
         self._fail(self._any_node(draw), "pread", errno.EIO, fault)
 
     def _fail(self, node: Node, operation: str, code: int, fault: Fault) -> None:
+        """Make the next `operation` on a node's disk fail, and restart the node later if that has stopped it."""
         node.disk.fail(operation, code)
         self._later(fault.span + 20 * MS, self._cluster.start, node.id)
 
@@ -543,6 +552,7 @@ class Faults:
             self._operator.shrink(draw, leader)
 
     def _visit(self, fault: Fault, draw: Random) -> None:
+        """Have the operator add a learner and remove it again."""
         self._operator.visit(draw)
 
     def _replace(self, fault: Fault, draw: Random) -> None:

@@ -62,7 +62,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def loss_window(self) -> Nanoseconds | None:
-        """See `Faults`: a write waits for its sync for an interval, and for a slow disk."""
+        """How long before a power cut a committed write may still be unsynced; None if no write can be lost."""
         kind, interval_ms = parse_durability(self.durability)
         return None if kind == "fsync" else (interval_ms + 2500) * MS if kind == "interval" else 1 << 62
 
@@ -107,7 +107,7 @@ class Generation:
         """Begin with a state, as `admin.restore` does.
 
         Raises:
-            Violation: Raised where it is not the right place.
+            Violation: The seeded stores do not continue at the index and log time of `origin`.
         """
         nodes = {node.name: node for node in self.cluster.nodes.values()}
         meta = seed_nodes(lambda name: nodes[name].disk, self.spec, origin)
@@ -119,7 +119,7 @@ class Generation:
         self.checkers.begin_at(meta)
 
     def expose(self, promises: Promise, clients: tuple[int, ...]) -> None:
-        """Start the faults. Partitions also affect the endpoints in `clients`."""
+        """Create the cluster's fault injector, `faults`. Partitions also affect the endpoints in `clients`."""
         plan = self._plan
         self.faults = Faults(
             self._world,

@@ -63,7 +63,7 @@ class Network:
                 del self._cut[pair]
 
     def mend(self, node: int) -> None:
-        """End all slow and flaky links."""
+        """End the extra delay and the loss of one node's messages."""
         self.slow_nodes.pop(node, None)
         self.flaky_nodes.pop(node, None)
 

@@ -88,7 +88,7 @@ class Operator:
         return self._checkers.configurations.committed
 
     def hurry(self) -> None:
-        """Finish all pending membership changes, now that the faults have healed."""
+        """Stop undoing wishes that take too long: the faults have healed, so all of them must complete."""
         self._hurried = True
 
     def end(self) -> None:
@@ -137,6 +137,7 @@ class Operator:
         self._begin(Wish(steps, 0, newcomer, must=True))
 
     def _room(self) -> bool:
+        """Return whether another member fits below VOTERS_MAX, counting learners and the newcomers of queued wishes."""
         waiting = sum(bool(wish.newcomer) for wish in self._wishes)
         return len(self.members.voters) + len(self.members.learners) + waiting < VOTERS_MAX
 
@@ -220,6 +221,7 @@ class Operator:
     # -- what comes back ----------------------------------------------------------------------------------------------
 
     def replied(self, head: bytes, body: bytes) -> None:
+        """Handle a node's reply to a requested change: go on with the wish, give it up, or ask again later."""
         kind, request = wire.HEAD.unpack(head)
         found = self._asked.pop(request, None)
         if found is None or not self._wishes:
@@ -238,6 +240,7 @@ class Operator:
             self._world.after(self._random.randrange(2 * PAUSE), self._ask_again, wish, len(wish.steps), self._serial)
 
     def _done(self, wish: Wish, change: ConfigChange, configuration: Configuration) -> None:
+        """Check an acknowledged change, perhaps schedule the stop of a removed replica, and go on to the next step."""
         if not is_done(change, configuration):
             raise Violation("membership", f"{change} is acknowledged by {configuration}")
         if configuration.index > self._checkers.highest:
@@ -263,6 +266,7 @@ class Operator:
 
 
 def _after(voters: tuple[ReplicaId, ...], change: ConfigChange) -> tuple[ReplicaId, ...]:
+    """Return the voters as they would be after `change`."""
     if change.action == PROMOTE:
         return tuple(sorted({*voters, change.replica}))
     if change.action == REMOVE and len(voters) > 1:

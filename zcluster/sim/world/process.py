@@ -210,11 +210,13 @@ class _Handler:
         self._loop.schedule_load(self._life, load)
 
     def trim_log(self) -> None:
+        """Delete all but the two newest checkpoints, and the log segments that neither they nor a follower need."""
         life = self._life
         life.files.checkpoint_added()
         life.writer.trim(min(prune(life.node.disk, life.store.checkpoints, keep=2) + 1, life.replica.core.keeps_from))
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
+        """Only note the checkpoint to write; `Loop._capture_step` writes it slice by slice."""
         self._life.capture = Capture(meta, snapshot.chunks(), snapshot.files)
 
     def work_out_digest(self, index: Index, snapshot: Snapshot) -> None:
@@ -304,6 +306,7 @@ class Loop:
             self.guard(life, self._turn, life)
 
     def _turn(self, life: Life) -> None:
+        """Run one turn of a process: feed its inputs, carry out the effects, run the checkers, and set its timer."""
         node, replica = life.node, life.replica
         while life.file_inputs:
             life.file_inputs.pop(0)()
@@ -445,6 +448,7 @@ class Loop:
         self.poke(life)
 
     def _disk_works(self, life: Life) -> None:
+        """Let a process's log writer write and sync, give the process a turn, and schedule a sync that is due later."""
         if life.node.life is not life:
             return
         life.disk_due = NEVER
@@ -543,6 +547,7 @@ class CheckpointTransfer:
         self._random = draw
 
     def send(self, life: Life, to: ReplicaId, meta: SnapshotMeta, now: Nanoseconds) -> None:
+        """Begin to send a checkpoint to a peer, in place of any transfer to it that is under way."""
         former = life.sending.pop(to, None)
         if former is not None:
             former.close()
@@ -558,6 +563,7 @@ class CheckpointTransfer:
         self._world.after(transfer.SILENCE_MAX + MS, self._check_silence, life, to, outgoing)
 
     def _push(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing) -> None:
+        """Send as many pieces as the transfer allows now. A read error ends the transfer as failed."""
         try:
             while (following := outgoing.next_piece()) is not None:
                 piece, data = following
@@ -573,6 +579,7 @@ class CheckpointTransfer:
             life.statuses.append((to, ok))
 
     def _check_silence(self, life: Life, to: ReplicaId, outgoing: transfer.Outgoing) -> None:
+        """End a transfer as failed if its receiver has been silent for too long, or else look again later."""
         if life.node.life is not life or life.sending.get(to) is not outgoing:
             return
         if outgoing.is_silent(self._loop.local_time(life.node)):
@@ -591,6 +598,7 @@ class CheckpointTransfer:
             self._loop.poke(life)
 
     def take_pieces(self, life: Life) -> None:
+        """Hand the pieces that have arrived to the receiving side, and answer them or begin the installation."""
         pieces, life.pieces = life.pieces, []
         incoming = life.incoming
         assert incoming is not None
@@ -638,6 +646,9 @@ class CheckpointTransfer:
             self._loop.guard(life, self._install, life)
 
     def _install(self, life: Life) -> None:
+        """Complete a received checkpoint and answer its sender. If it is valid, the replica installs it in its next
+        turn.
+        """
         assert life.installing is not None and life.incoming is not None
         source, sender, incarnation, piece = life.installing
         life.installing = None

@@ -109,6 +109,7 @@ class Archive:
         self._attempt = None
 
     def _ask(self) -> None:
+        """Send a backup's next request, first the read barrier and then the checkpoint, and schedule a retry."""
         attempt = self._attempt
         if attempt is None or not attempt.tries or attempt.era != self._promises.floors.era:
             self._attempt = None  # a power cut may even take what the barrier covered
@@ -133,6 +134,7 @@ class Archive:
             self._ask()
 
     def replied(self, head: bytes, body: bytes) -> None:
+        """Go on with the backup: after the barrier ask for a checkpoint, and after the checkpoint copy it."""
         kind, request = wire.HEAD.unpack(head)
         attempt = self._attempt
         if attempt is None or request != self._serial or kind != wire.RESULT:
@@ -144,6 +146,7 @@ class Archive:
             self._world.after(attempt.draw.randrange(20 * MS), self._copy, self._serial)
 
     def _copy(self, serial: int) -> None:
+        """Write the backup's file, sometimes with a crash in between, and keep the backup if the file then exists."""
         attempt = self._attempt
         if attempt is None or self._serial != serial or attempt.era != self._promises.floors.era:
             return
@@ -267,6 +270,7 @@ class Restores:
             self._restore(draw)
 
     def _restore(self, draw: Random) -> None:
+        """Replace the cluster by one restored from a backup, with a drawn size and perhaps the other engine."""
         taken = self._archive.taken
         if not taken:
             return
@@ -278,6 +282,7 @@ class Restores:
         self._begin(nodes, engine, origin, kept.model, kept.lineage)
 
     def _recover(self, draw: Random) -> None:
+        """Replace the cluster by a single node, rebuilt from the data of one undamaged node, if that is possible."""
         generation = self._present()
         cluster, checkers = generation.cluster, generation.checkers
         left = [
@@ -356,6 +361,7 @@ class Restores:
         model: KeyValueModel,
         lineage: dict[int, Index],
     ) -> None:
+        """Prepare the next cluster's description, model and first revision, and have it replace the current one."""
         spec = self._present().spec
         self.done += 1
         self._archive.drop()
