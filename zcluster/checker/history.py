@@ -334,6 +334,7 @@ class _Fields:
         return content
 
     def _number(self, name: str) -> str:
+        """Return a field that must be a whole number, as text, which is how the store keeps numbers."""
         content: int = self._typed(name, "a whole number", int)
         return str(content)
 
@@ -499,6 +500,7 @@ class Recorder:
             self._stream.write(encode_operation(operation) + "\n")
 
     def _now(self) -> int:
+        """Return the clock's time, raised if necessary so that it is later than every time returned before."""
         now = self._clock()
         if self._last_ns is not None and now <= self._last_ns:
             now = self._last_ns + 1

@@ -473,6 +473,7 @@ class Component:
         return max(last) >= position
 
     def last_look(self, place: int, value: Value) -> int:
+        """Return the last position at which an operation needs the key at `place` to have, or not to have, `value`."""
         return max(self.wanted[place].until(value), self.avoided[place].until(value))
 
 

@@ -167,7 +167,7 @@ class Search:
         return SearchResult(False, orders[0], self._events[self._stuck[0].position][0].operation, orders)
 
     def _push(self, opened: Opened, moves: list[tuple[Configuration, Step | None]]) -> None:
-        """Queue a move. Among moves of equal priority, the last one queued is tried first."""
+        """Queue a configuration's moves, or fail it if it has none. Of equal priorities, the last is tried first."""
         opened.left = len(moves)
         for before, step in moves:
             self._pushed += 1
@@ -427,6 +427,7 @@ class Moves:
         return self._timeline.now(step.after(now.at.state, self._states), now.at.position, now.needed)
 
     def _next(self, group: Group, at: Configuration) -> Step | None:
+        """Return a group's next usable operation. Without one, record its used ones in `used` and return None."""
         unused = group.next(at.used, at.position)
         if unused is None:
             self.used |= at.used & group.mask
@@ -462,12 +463,14 @@ class Moves:
         return sum(step.bit for step in absent if self._is_blurred(step, at, needed))
 
     def _is_blurred(self, step: Step, at: Configuration, needed: set[State]) -> bool:
+        """Return whether `step` changes the state and needs a particular one, which by now counts as OTHER."""
         if step.effect != SET or step.need not in (EXACTLY, AT_FIRST):
             return False
         return self._timeline.now(step.argument, at.position, needed) == OTHER
 
     # -- what is of use (rule 3) --------------------------------------------------------------------------------------
     def _situation(self, at: Configuration) -> _Situation:
+        """Work out what the rules need to know of a configuration that stands at an operation's return."""
         timeline = self._timeline
         forced = timeline.events[at.position][0]
         running = sorted(timeline.running(at.may, at.position), key=lambda step: step.returned)

@@ -44,6 +44,7 @@ def _as_transaction(operation: Operation, key_range: KeyRange, named_keys: Seque
 
 
 def _covered_keys(key_range: KeyRange, named_keys: Sequence[str]) -> list[str]:
+    """Return those of the sorted `named_keys` that an operation on a prefix observes or deletes."""
     first = bisect_left(named_keys, key_range.prefix)
     if key_range.after is not None:
         first = max(first, bisect_right(named_keys, key_range.after))

@@ -66,6 +66,7 @@ def _named(report: _Report) -> str:
 
 
 def _reports(operation: Operation) -> list[_Report]:
+    """Return the revisions that an operation, or the applied parts of a transaction, were told."""
     return [
         _Report(operation, one.key, one.value if one.kind == "put" else _text(one), one.revision, one.kind == "put")
         for one in (operation, *operation.applied)
