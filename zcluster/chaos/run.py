@@ -88,11 +88,11 @@ class Outcome(msgspec.Struct):
 
 
 class _TakenDown(Exception):
-    """There is nothing any more that a fault could be done to."""
+    """The run's cluster was stopped or replaced, so no more faults can be injected."""
 
 
 class Watcher(Protocol):
-    """Hears how a run goes on."""
+    """Receives the progress of a run. The `now` of `tick` describes the active fault, and is empty without one."""
 
     def begins(self, schedule: Sequence[Fault]) -> None: ...
     def tick(self, seconds: float, writes: int, errors: int, now: str) -> None: ...
@@ -102,7 +102,7 @@ class Watcher(Protocol):
 
 
 class Silence:
-    """A watcher that does not care."""
+    """A watcher that ignores everything."""
 
     def begins(self, schedule: Sequence[Fault]) -> None: ...
     def tick(self, seconds: float, writes: int, errors: int, now: str) -> None: ...
@@ -236,6 +236,7 @@ class Chaos:
             run_files.unlock(held)
 
     def _check_healthy(self) -> None:
+        """Raise Degraded unless the cluster is healthy. Problems in PASSING get SETTLES_S to end by themselves."""
         give_up = time.monotonic() + SETTLES_S
         while (status := self.cluster.describe().summary).state != "healthy":
             codes = {problem.code for problem in status.problems}
@@ -315,6 +316,10 @@ class Chaos:
                     client.kv.delete(key)
 
     def _judge(self, path: Path, history: Path | None, judge_s: float, problems: list[str], seconds: float) -> Outcome:
+        """Check the history at `path`, and return the outcome.
+
+        The file is deleted if the history is linearizable and the caller did not name a `history` file.
+        """
         self._watcher.says("checking the history")
         with open(path, "rb") as file:
             operations = parse_history(file)
@@ -337,6 +342,7 @@ class Chaos:
 
     # -- the faults ---------------------------------------------------------------------------------------------------
     def _do_all(self, traffic: Traffic) -> None:
+        """Inject each fault at its time, and measure the longest time without a write until the next one."""
         for i, fault in enumerate(self.schedule):
             self._sleep_until(fault.at_s, traffic, "")
             begin_ns = time.monotonic_ns()
@@ -473,7 +479,7 @@ class FaultInjector:
 
 
 def attempt(action: Callable[[], object], meaning: str) -> list[str]:
-    """Return nothing if it worked, else what that means and why."""
+    """Call `action`. Return an empty list, or one message that begins with `meaning` if it raises Error or OSError."""
     try:
         action()
     except (Error, OSError) as error:
@@ -491,7 +497,10 @@ def _open_history(path: Path) -> TextIO:
 
 @contextmanager
 def _noted(asked: threading.Event) -> Iterator[None]:
-    """Note that a signal asks for the end: what its handler raises is lost if that meets a `__del__`."""
+    """Make the signals in RUNNING set `asked` before their usual handlers run, during the block.
+
+    A handler's exception alone is not reliable: it is lost if it is raised inside a `__del__`.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -512,7 +521,7 @@ def _noted(asked: threading.Event) -> Iterator[None]:
 
 @contextmanager
 def _uninterrupted() -> Iterator[None]:
-    """Hold back what would end this process: the faults are ended first. (Only the main thread can see to that.)"""
+    """Ignore the signals in RUNNING during the block, so that the faults get ended. Only the main thread can."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

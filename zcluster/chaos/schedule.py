@@ -80,7 +80,7 @@ def parse_kinds(text: str) -> tuple[str, ...]:
     """Parse kinds of faults that are separated by commas.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A name is not one of KINDS, or none is given.
 
     >>> parse_kinds("kill,slow")
     ('kill', 'slow')
@@ -101,7 +101,7 @@ def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
     no minority that could be cut off.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A cluster of this size supports none of `kinds`.
     """
     usable = tuple(k for k in kinds if nodes > 2 or k in OF_PROCESSES or (nodes == 2 and k in ("slow", "flaky")))
     if not usable:
@@ -118,7 +118,7 @@ def draw_schedule(
     """Draw the faults of a run. The same arguments give the same faults.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The faults are too close together or too many, the run is too short, or no kind is usable.
     """
     if every_s < EVERY_S_MIN:
         raise InvalidInput(

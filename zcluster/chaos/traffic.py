@@ -297,7 +297,7 @@ class _Caller:
         return self._store.get(key, consistency=consistency, timeout=self._timeout_s)
 
     def _transact(self, key: str, value: bytes) -> bool:
-        """If the key still has the value last seen, read a second key and then put both."""
+        """If the key still has the value last seen, read a second key and then put both. Return whether it did."""
         other = self._draw.choice(self._keys[:-1] or self._keys)
         then = [("get", other), ("put", key, value), ("put", other, value + b"also;")]
         try:
@@ -309,6 +309,7 @@ class _Caller:
         return done
 
     def _count(self, key: str) -> bool:
+        """Increment the key by a random amount. Return False if the cluster does not support increments yet."""
         try:
             self._store.increment(key, self._draw.randrange(INCREMENT_MAX), timeout=self._timeout_s)
         except NotSupported:
@@ -317,6 +318,7 @@ class _Caller:
 
 
 def _shares(read_share: float | None) -> dict[str, float]:
+    """Return the weight of each kind of operation, with the writes scaled to leave `read_share` for reads."""
     if read_share is None:
         return dict(SHARES)
     writes = sum(share for kind, share in SHARES.items() if kind != "get")
