@@ -137,7 +137,7 @@ def read_saved(path: Path) -> Saved:
 
     Raises:
         InvalidInput: Raised for a file that is no result.
-        OSError: A system call failed.
+        OSError: The file cannot be opened or read.
     """
     with open(path, "rb") as file:
         raw = read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result")

@@ -48,7 +48,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Check the plan before any cluster is started, and return it.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: A number is out of range, a fail-over lacks nodes, or the keys or values are too large.
         """
         if not 1 <= self.rounds <= ROUNDS_MAX:
             raise InvalidInput(f"rounds must be from 1 to {ROUNDS_MAX}, not {self.rounds}")
@@ -67,7 +67,7 @@ def make_plan(engine: str, given: dict[str, Any], **rest: Any) -> Plan:
     """Return a checked plan for the engine "raft", "paxos" or "both", with the `given` settings.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A setting is invalid, or `Plan.check` refuses the plan.
     """
     settings = make_settings(**{name: value for name, value in given.items() if value is not None}, workers=0)
     return Plan(engines=ENGINES if engine == BOTH else (engine,), settings=settings, **rest).check()
@@ -125,7 +125,7 @@ def _median_summary(summaries: Sequence[Summary]) -> Summary:
 
 
 class Watcher(Protocol):
-    """Is told how it goes on."""
+    """Receives the progress of `run_rounds`."""
 
     def starts(self, number: int, engine: str) -> OnProgress:
         """Report that an engine's round `number` (from 1) starts. Return the callback for the load's progress."""
@@ -150,6 +150,7 @@ Start = Callable[[Settings], AbstractContextManager[Any]]
 
 
 def start_private(settings: Settings) -> AbstractContextManager[Any]:
+    """Return a temporary cluster with these settings, for use in a `with` block."""
     from zcluster.admin.local import LocalCluster
 
     return LocalCluster(**msgspec.structs.asdict(settings))
@@ -200,8 +201,7 @@ def both_to_json(plan: Plan, measured: Mapping[str, Measured]) -> dict[str, Any]
     """Return the JSON result for several engines.
 
     `engines` has each engine's `to_json_of`. `ratio` has the last engine's figures divided by the first one's, or null.
-    The
-    top level has the usual keys of `bench --json`, for programs that know no others. They all come from the first
+    The top level has the usual keys of `bench --json`, for programs that know no others. They all come from the first
     engine measured, which `settings.engine` names.
     """
     first = to_json(next(iter(measured.values())).result())

@@ -22,7 +22,7 @@ from zcluster.bench.workload import KvWork, kv_operation
 
 
 class Outage(NamedTuple):
-    """`ms`: from just before the blow to the first answer after the longest stretch without one; see `outage_ms`."""
+    """The length of an outage in `ms`, as `outage_ms` computes it, and the result of the load that ran meanwhile."""
 
     ms: float
     result: Result

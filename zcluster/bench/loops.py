@@ -135,10 +135,12 @@ class _Run:
         self._reported_count = 0
 
     def failed(self, error: Exception, counts: bool) -> None:
+        """Count a failed request by its type of error, if `counts` says that it belongs to the measured window."""
         if counts:
             self.errors[type(error).__name__] += 1
 
     def succeeded(self, now: int) -> None:
+        """Note the time of a success, and record the gap since the previous one if it was long enough."""
         if now - self.last_success >= self.gap_ns:
             self.gaps.append((self.last_success, now))
         self.last_success = now
@@ -167,6 +169,7 @@ class _Run:
         return now - self._reported >= _PROGRESS_NS
 
     def result(self, kind: str, settings: dict[str, Any]) -> Result:
+        """Build the run's result. Call it once, at the end: it records the unsent requests and an unfinished gap."""
         now = time.perf_counter_ns()
         operations = len(self.latency)
         unsent = self._count_unsent()

@@ -45,7 +45,7 @@ def parse_objective(text: str) -> Objective:
     """Parse a latency objective such as `p99=20ms`, `p99.9=1s` or `max=500us`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The text has another form, or names an unknown percentile or unit.
 
     >>> parse_objective("p99.9=1.5ms")
     Objective(percentile='p999', limit_us=1500.0, text='p99.9=1.5ms')

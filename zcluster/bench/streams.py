@@ -54,7 +54,7 @@ def stream_settings(client: Client, load: Load, work: StreamWork) -> dict[str, A
     """Return the settings that the figures of `run_streams` depend on.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The record size or the batch is outside its limits.
     """
     return run_settings(client, load, **msgspec.to_builtins(work.check(client.spec.settings.record_bytes_max)))
 

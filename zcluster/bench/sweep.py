@@ -47,7 +47,7 @@ def sweep_settings(client: Any, load: Load, work: KvWork | None) -> dict[str, An
     """Return the settings that the figures of `run_sweep` depend on.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The keys or values of `work` exceed the cluster's size limits.
     """
     if work is None:
         return task_settings(client, load)

@@ -56,7 +56,7 @@ def make_variants(choices: Mapping[str, Sequence[Any]], work: KvWork | None) -> 
         work: the workload that each cluster must accept; None for tasks.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: There are more than VARIANTS_MAX combinations, a setting is invalid, or `work` does not fit one.
     """
     varying = [name for name, values in choices.items() if len(values) > 1]
     combinations = list(itertools.islice(itertools.product(*choices.values()), VARIANTS_MAX + 1))

@@ -110,7 +110,7 @@ def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
     """Return the settings that the figures of `run_kv` depend on, for its result.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The keys or values of `work` exceed the cluster's size limits.
     """
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
