@@ -57,6 +57,7 @@ class Pulse(threading.Thread):
             self.join(2 * TIMEOUT_S)
 
     def run(self) -> None:
+        """Take samples until `close`, and delete the key whenever writing has been switched off."""
         wrote = False
         while not self._closing.is_set():
             wrote = self.writing or (wrote and not self._remove_key())
@@ -87,6 +88,7 @@ class Pulse(threading.Thread):
         return self._sum_up(took_ms, revision)
 
     def _sum_up(self, took_ms: list[float], revision: int) -> dict[str, Any]:
+        """Return a window's sample, and remember its revision, from which the next sample's write rate is computed."""
         now, before = time.monotonic(), self._last
         self._last = (now, revision)
         rate = max(0, revision - before[1]) / (now - before[0]) if before is not None else None
@@ -97,13 +99,14 @@ class Pulse(threading.Thread):
         }
 
     def _call(self) -> int:
+        """Write the key or read the revision, connecting first if necessary. Return the store's revision."""
         if self._client is None:
             self._client = connect(self._directory)
         kv = self._client.kv
         return kv.put(KEY, b"x", timeout=TIMEOUT_S) if self.writing else kv.revision(timeout=TIMEOUT_S)
 
     def _remove_key(self) -> bool:
-        """Whether it is gone for sure."""
+        """Try to delete the key that was written, and return whether it is certainly gone."""
         with suppress(Error):
             if self._client is not None:
                 self._client.kv.delete(KEY, timeout=TIMEOUT_S)

@@ -66,7 +66,7 @@ def list_jobs(directory: Path, search: Search) -> Json:
     """List up to JOBS_LISTED jobs that match. If there may be more, `order` says which these are.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `search.state` is not a state of jobs.
     """
     if search.state and search.state not in overview.JOB_STATES:
         raise InvalidInput(f"state must be one of {', '.join(overview.JOB_STATES)}")
@@ -186,7 +186,7 @@ def change_queue(directory: Path, verb: str, queue: str) -> None:
     """Carry out one of QUEUE_ACTIONS.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `queue` is not a valid name for a queue.
     """
     with connect(directory) as client:
         QUEUE_ACTIONS[verb](client, queue)

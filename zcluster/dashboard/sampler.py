@@ -107,6 +107,7 @@ class TaskSampler:
             return self._seen | {"next": self._number, "bars": bars}
 
     def _look(self) -> Json:
+        """Ask the router, append the new task runs to the bars, and return the rest of the page's data."""
         spec = load_spec(self._directory)
         answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
         if answer is None:

@@ -82,6 +82,7 @@ class Work:
                 self._stopping.wait(AGAIN_S)
 
     def _submit(self, client: Client) -> None:
+        """Keep TASKS_PER_WORKER tasks in flight for each worker until `stop`, and then cancel the rest."""
         careful, job = client.options(retries=1, output="log"), cycle(JOB)
         spec = client.spec
         pending: set[Future[float]] = set()
