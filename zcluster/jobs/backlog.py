@@ -92,6 +92,7 @@ class Deadlines:
         return len(self._members)
 
     def add(self, entry: Entry) -> None:
+        """Add an entry, unless its time is NEVER or its job is a member already."""
         time = self._time_of(entry.record)
         if time != NEVER and entry.id not in self._members:
             self._members[entry.id] = entry
@@ -212,6 +213,7 @@ class Backlog:
             self._disown_signals(old)
 
     def remove(self, job_id: str) -> None:
+        """Forget a job whose key was deleted. The next job in the line of its key may become ready."""
         old = self.jobs.pop(job_id, None)
         if old is not None:
             self._unindex(old)
@@ -249,6 +251,7 @@ class Backlog:
             self._check_delay(entry)
 
     def next_due(self) -> int:
+        """Return the earliest end of a delay, a back-off, a sleep or a timeout, or NEVER."""
         entry = self._timers.peek()
         if entry is None:
             return NEVER
@@ -374,6 +377,7 @@ class Backlog:
 
     # -- ready jobs ---------------------------------------------------------------------------------------------------
     def _can_start(self, entry: Entry) -> bool:
+        """Return whether a job waits, is not delayed and, if it has a key, is first in a line with no active job."""
         record = entry.record
         if entry.delayed or record.runner or record.state != "waiting":
             return False
@@ -399,6 +403,7 @@ class Backlog:
         return entry
 
     def begin_by(self, record: JobRecord) -> int:
+        """Return the time at which a waiting job expires, by its own `expires` or its function's; or NEVER."""
         return begin_by(record, self._expires.get(record.function, 0))
 
     def pop_ready(self, entry: Entry) -> None:

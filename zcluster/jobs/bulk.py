@@ -93,7 +93,7 @@ def purge(
 
 
 def _is_needed(parent: records.Parent) -> Steps[bool]:
-    """Whether a child's parent may still ask for its result, also after a `retry`."""
+    """Return whether a child's parent may still ask for its result: it exists and is not done."""
     value = yield from read(QueueKeys(parent.queue).jobs + parent.id)
     if value is None:
         return False

@@ -163,6 +163,7 @@ def _load(job: Handle) -> Steps[StoredJob]:
 
 
 def _stored(job: Handle, key: str, value: bytes | None) -> StoredJob:
+    """Decode the value that was read from a job's key. Raise UnknownJob if the key was absent."""
     if value is None:
         raise _unknown(job.id)
     return StoredJob(job.queue, job.id, value, records.JOB.read(key, value))
@@ -208,7 +209,7 @@ def deadline_after(timeout: float | None) -> float:
     """Return the monotonic time at which a wait ends.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `timeout` is negative or too large, or is neither seconds nor a timedelta.
     """
     if timeout is None or timeout == math.inf:
         return math.inf

@@ -81,6 +81,7 @@ def _failed_jobs(error: BaseException) -> set[tuple[str, str]]:
 
 
 def _explain(error: BaseException, child_ids: list[str]) -> None:
+    """Add a note to the workflow's exception, which says that a retry will not run its failed child again."""
     note = (
         f"The workflow has caught the failure of its child {child_ids[0]!r}, so a retry of the workflow does not run "
         "that child again. If it should, retry the child first, or raise this exception from the child's JobFailed."
@@ -97,6 +98,7 @@ def _stored_verdict(journal: Journal) -> Verdict | None:
 
 
 def _store(journal: Journal, verdict: Verdict) -> None:
+    """Write the Verdict in place of the previous one. If it is too large for the store, write an empty one."""
     key = journal.data.outcomes + VERDICT
     value = records.encode(verdict)
     if len(value) + records.STEP_HEADER_BYTES > journal.value_bytes_max:
@@ -133,7 +135,7 @@ def maybe_retry(journal: Journal, name: str, keys: QueueKeys, child: Version) ->
 
 
 def _automatic_mark(queued: int) -> str:
-    """Return the outcome that tells a child that no user has asked for the retry which gave it this `queued`."""
+    """Return the name of the outcome that marks a child's retry as automatic. `queued` is the retry's time."""
     return f"automatic retry {queued:x}"
 
 

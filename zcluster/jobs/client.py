@@ -90,13 +90,13 @@ class BaseJobs(Generic[C]):
             metadata: a small dict of plain values, for `JobInfo.metadata` and `Run.metadata`.
 
         Raises:
-            InvalidInput: The input is invalid.
-            WrongType: A value has the wrong type.
+            InvalidInput: A name, number or time is not valid, or both `delay` and `at` are given.
+            WrongType: An option is unknown, or its value has another type than described here.
         """
         return type(self)(self._client, self._directory, self._options.updated(options))
 
     def _scope(self, queue: str | None) -> str | None:
-        """Return the queue that a call names, or else that of `options`: its view must not change other queues."""
+        """Return the queue for `purge` or `cancel_all`: the given one, else that of `options`, else None for all."""
         chosen = self._options
         if chosen.id or chosen.key or chosen.unique or chosen.transaction is not None:
             raise InvalidInput(
@@ -106,6 +106,7 @@ class BaseJobs(Generic[C]):
         return chosen.queue or None if queue is None else queue
 
     def _one_queue(self, queue: str | None) -> str:
+        """Return the queue for `pause` or `resume`: the given one, else that of `options`, else the default."""
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
@@ -352,8 +353,8 @@ class Jobs(BaseJobs["Client"]):
         time. Of the `options`, `queue` and `priority` apply.
 
         Raises:
-            InvalidInput: The input is invalid.
-            WrongType: A value has the wrong type.
+            InvalidInput: The name or the timing is missing or not valid, or another option than those two is set.
+            WrongType: `function` is not a job function, does not take these arguments, or one cannot be stored.
             TooLarge: Raised for arguments above 64 KiB.
         """
         steps = controls.schedule(
@@ -398,7 +399,7 @@ class Jobs(BaseJobs["Client"]):
         Raises:
             InvalidInput: If a module cannot be imported or has no job function.
             Conflict: If the cluster has no workers.
-            NotSupported: The request is not supported here.
+            NotSupported: The backend of the tasks lacks an option of a function, such as its timeout.
         """
         from zcluster.jobs.runner import JobRunner
 

@@ -37,6 +37,7 @@ def _commit(writes: list[Write]) -> Steps[bool]:
 
 
 def _warn_of_outdated(keys: QueueKeys, directory: str, ignored: str) -> Steps[None]:
+    """Log a warning if the queue has a job runner of an earlier release. `ignored` names what that one ignores."""
     if any(runner.level < records.LEVEL for runner in (yield from live_runners(keys, directory)).values()):
         LOGGER.warning(
             "queue %r has a job runner of an earlier zcluster, which ignores %s; deploy its module again",

@@ -140,8 +140,8 @@ def job(
         hide_arguments: keep the arguments of its jobs out of listings.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: An option is out of range or contradicts another, or the function is a job function already.
+        WrongType: The decorated object is not a function or is a generator, or an option has an unsuitable type.
     """
     spec = JobSpec(
         "" if name is None else options.checked_name("name", name),
@@ -179,6 +179,7 @@ def _check_retries(spec: JobSpec) -> None:
 
 
 def _decorate(spec: JobSpec, function: F) -> F:
+    """Check a function and mark it as a job function, by default under the name `module:function`."""
     _check_function(function, spec)
     named = spec._replace(name=spec.name or default_name(function))
     earlier = spec_of(function)
@@ -203,7 +204,7 @@ def checked_schedule(cron: str | None, every: Duration | None, timezone: str | N
     """Return the schedule that these arguments give, if any.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: Both `cron` and `every` are given, `timezone` comes without `cron`, or a value is not valid.
     """
     if cron is not None and every is not None:
         raise InvalidInput("give cron or every, not both")
@@ -220,6 +221,7 @@ def checked_schedule(cron: str | None, every: Duration | None, timezone: str | N
 
 
 def _check_function(function: object, spec: JobSpec) -> None:
+    """Raise an error unless this is a function that can run as a job with this spec."""
     if not inspect.isfunction(function):
         raise WrongType(f"zcluster.job decorates a function, not {function!r}; pass its options as keywords")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -374,6 +376,7 @@ def attributes(module: ModuleType, decorated: Iterable[Function]) -> Iterator[ob
 
 
 def _attributes(module: ModuleType, packages: set[str], visited: set[str]) -> Iterator[object]:
+    """Yield a module's attributes, and descend into those that are modules of `packages`, once for each."""
     visited.add(module.__name__)
     for value in list(vars(module).values()):
         if type(value) is not ModuleType:

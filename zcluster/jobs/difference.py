@@ -47,6 +47,7 @@ def difference(value: Any, copy: Any, advice: str) -> str:
 
 
 def _is_same(value: Any, copy: Any) -> bool:
+    """Compare two values of one type that have no parts. A datetime must keep its offset, and NaN equals NaN."""
     if isinstance(value, datetime):  # `==` is false between two zones during a repeated hour
         return (value.replace(tzinfo=None), value.utcoffset()) == (copy.replace(tzinfo=None), copy.utcoffset())
     if isinstance(value, time):

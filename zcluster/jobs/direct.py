@@ -105,6 +105,7 @@ class DirectRun(Run):
 
     @property
     def _journal(self) -> Journal:  # type: ignore[override]
+        """Raise NotSupported, so that each inherited method that needs the store fails with advice."""
         _needs_cluster("the store (run.client, run.transaction)")
 
     @property
@@ -116,9 +117,11 @@ class DirectRun(Run):
         return dict(decode_plain(self._metadata)) if self._metadata else {}
 
     def progress(self, value: object) -> None:
+        """Check that the value could be stored, and discard it."""
         PLAIN.encode(value, "the progress")
 
     def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call the function, and check that its result could be stored. For an `async def`, return a coroutine."""
         self._check_step(name, function)
         self._begin(name, "step")
         self._used.discard(name)  # a step that raises may be tried again
@@ -134,6 +137,7 @@ class DirectRun(Run):
         return finish_later() if inspect.iscoroutinefunction(function) else finish(function(*args, **kwargs))
 
     def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
+        """Return None at once, as after the timeout. Without a timeout, raise NotSupported."""
         if options.checked_name("the name of a signal", name) not in self._received:
             self._begin(name, "receive")
             self._received[name] = 1
@@ -174,6 +178,7 @@ class DirectRun(Run):
         return Child(child.queue, child.id, lambda _: result)
 
     def _call(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Call a child's function with this run as `current_job()`. A coroutine is run to its end on a thread."""
         token = current.set(self)
         try:
             result = function(*args, **kwargs)
@@ -189,11 +194,14 @@ class DirectRun(Run):
             current.reset(token)
 
     def _begin(self, name: str, kind: str) -> None:
+        """Reserve the name of a step. Unlike `Run._begin`, this never finds a stored value."""
         self._check_unused(name)
         self._used.add(name)
 
     def _store(self, name: str, kind: str, value: bytes, *others: object) -> bool:
+        """Store nothing and report success, so that the inherited `sleep` works without a store."""
         return True
 
     def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
+        """Return at once, so that the inherited `sleep` takes no time."""
         pass

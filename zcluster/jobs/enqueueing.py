@@ -64,7 +64,10 @@ def template_for(function: Function | str, chosen: Options, value_bytes_max: int
 
 
 def store(job: NewJob, kv: Any, timeout: float = CALL_S) -> Any:
-    """Store a job unless one with its id exists. This is one step, which the facades make directly, for speed."""
+    """Store a job unless one with its id exists. This is one step, which the facades make directly, for speed.
+
+    The result is true if the job was stored. With an async `kv`, it must be awaited.
+    """
     write = job.write
     if write.others:
         return room.transact([write], kv, timeout)
@@ -268,6 +271,7 @@ def _store_all(part: list[NewJob], rest: Iterator[NewJob], total: int | None, op
 
 
 def _batches(jobs: Iterable[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
+    """Split jobs into the batches of single transactions, by their number of operations and by BATCH_BYTES."""
     batch: list[NewJob] = []
     operations = size_bytes = 0
     for job in jobs:
@@ -292,6 +296,7 @@ def _store_batch(batch: list[NewJob], kv: Any, timeout: float) -> Any:
 
 
 def _put(transaction: Any, write: Write) -> None:
+    """Add the puts of a new job to a transaction. Unlike `add_write`, this adds no comparison."""
     for key, value in write.others:
         transaction.put(key, value)
     transaction.put(write.key, write.value)

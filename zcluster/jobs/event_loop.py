@@ -36,6 +36,7 @@ def get() -> asyncio.AbstractEventLoop:
 
 
 def _forget() -> None:
+    """In a forked child, set the parent's loop aside without closing it, so that `get` makes a new one."""
     if get.cache_info().currsize:
         _inherited.append(get())
         get.cache_clear()
@@ -69,6 +70,7 @@ def run(coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:
 
 
 def _run_from_thread(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], context: Context) -> T:
+    """Run a coroutine on a loop that another thread is running, and block until it has ended."""
     import concurrent.futures
 
     outcome: concurrent.futures.Future[T] = concurrent.futures.Future()

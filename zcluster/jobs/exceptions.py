@@ -38,6 +38,7 @@ def describe(error: BaseException, *, skipped_frames: int | None = None, final: 
 
 
 def summary_of(error: BaseException) -> str:
+    """Return an exception as "ValueError: text", even if its `__str__` raises."""
     try:
         message = str(error)
     except Exception:
@@ -46,4 +47,5 @@ def summary_of(error: BaseException) -> str:
 
 
 def _storable(text: str) -> str:
+    """Escape the characters that UTF-8 cannot encode, which are lone surrogates."""
     return text.encode(errors="backslashreplace").decode()

@@ -144,6 +144,7 @@ _first_bytes: Final[list[int]] = []
 
 
 def _replace_if_leaked(bytes_max: int) -> None:
+    """After a job, have this process exit at the end of the task if its memory has grown too much."""
     resident = platform.resident_bytes()
     if not _first_bytes:  # what the first job has loaded, the next process would load again
         _first_bytes.append(resident)
@@ -212,6 +213,7 @@ class JobTask:
                     os.chdir(self._directory)
 
     def _attempt(self, journal: Journal, run: Run, arguments: bytes) -> Report:
+        """Call the job's function inside the hooks of `around`. Return its outcome and duration."""
         forks, began = liveness.forks, time.monotonic_ns()
         try:
             with run._uncommitted.checking():
@@ -261,6 +263,10 @@ class JobTask:
             self._clear_mark(mark)
 
     def _set_mark(self, job_id: str) -> int:
+        """Set the mark that proves this run alive, and return it; return 0 if there are no marks.
+
+        This blocks while another process holds the same mark.
+        """
         presence = self._presence
         if presence is None:
             return 0
@@ -277,11 +283,13 @@ class JobTask:
             self._presence.clear(mark)
 
     def _begins_with_the_store(self, journal: Journal) -> bool:
+        """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = time.time_ns() - record.started > FRESH_CLAIM
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 
     def _begin(self, journal: Journal) -> bytes | Outcome:
+        """Like `_prepare`, but return NotStarted if the job runner has died or the claim is no longer this run's."""
         if self._presence is not None and not self._presence.is_set(self._runner_mark):
             return NotStarted()
         try:
@@ -312,6 +320,7 @@ class JobTask:
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:
+        """Decode the arguments, and call the job's function. A coroutine is returned without being run."""
         journal = current.get()._journal
         if journal.record.texts:
             arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts)
@@ -319,10 +328,16 @@ class JobTask:
         return self._function(*args, **kwargs)
 
     def _call(self, arguments: bytes) -> Any:
+        """Like `_invoke`, but run a returned coroutine to its end."""
         result = self._invoke(arguments)
         return event_loop.run(result) if type(result) is CoroutineType else result  # from a decorator's plain wrapper
 
     def _raised(self, journal: Journal, error: BaseException, forks: int) -> Outcome:
+        """Return the outcome of a run whose function has raised `error`, and log it if it is a failure.
+
+        `forks` is `liveness.forks` from before the call. If it differs, this is a child that the job has forked, and it
+        exits here. A run that is being stopped raises Interrupted instead.
+        """
         if liveness.forks != forks:
             exit_fork(error)
         if interrupt.requested:  # the run has no outcome: the job runner knows why it was stopped
@@ -337,6 +352,10 @@ class JobTask:
         return logs.report_exception(journal, error, outcome, self._spec.retries)
 
     def _returned(self, journal: Journal, result: object, forks: int) -> Outcome:
+        """Return the outcome of a run whose function has returned. A result that cannot be stored fails the job.
+
+        A wait or a replacement counts even if the function has swallowed its exception. `forks` is as for `_raised`.
+        """
         if liveness.forks != forks:
             exit_fork()
         if journal.ending is not None:
@@ -356,6 +375,7 @@ class JobTask:
 
 
 def _ended(ending: Suspend | Replaced) -> Outcome:
+    """Return the outcome of a run that its journal has ended: the workflow waits, or the run has lost its job."""
     return Suspended(ending.wait) if isinstance(ending, Suspend) else Lost("it was replaced", charged=False)
 
 
@@ -375,6 +395,7 @@ _clients: Final[dict[bytes, Client]] = {}
 
 
 def _connect(store: bytes) -> Client:
+    """Return this process's client for a pickled one. It is unpickled at first use, and again once it is closed."""
     client = _clients.get(store)
     if client is None or client.closed:
         client = _clients[store] = pickle.loads(store)

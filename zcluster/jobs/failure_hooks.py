@@ -41,9 +41,9 @@ def on_failure(hook: H) -> H:
     afterwards.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
-        Conflict: The request conflicts with the current state.
+        WrongType: The hook is not a function, or is a generator.
+        InvalidInput: The hook cannot be called with one argument.
+        Conflict: The hook is a lambda with the same name as an earlier hook.
     """
     if not inspect.isfunction(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise WrongType(f"on_failure decorates a function that is not a generator, unlike {hook!r}")
@@ -65,6 +65,8 @@ def job_functions() -> list[Function]:
 
 
 def _caller(hook: Callable[[JobInfo], object]) -> Function:
+    """Return the job function that calls a hook with the failed job's `JobInfo`, and discards the hook's result."""
+
     def call_hook(queue: str, job_id: str, value: bytes, traceback: bytes) -> Any:
         result = hook(_info(queue, job_id, value, traceback))
         return _discard_result(result) if inspect.isawaitable(result) else None

@@ -63,6 +63,7 @@ class Figures:
             del self._tallies[name]
 
     def describe(self, oldest_due: Mapping[str, int]) -> dict[str, FunctionFigures]:
+        """Return the figures in their stored form. `oldest_due` says since when each function's next job is due."""
         described = {}
         for function in sorted(self._tallies.keys() | oldest_due.keys()):
             tally = self._tallies[function]

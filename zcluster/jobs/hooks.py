@@ -55,7 +55,7 @@ def on_start(function: F) -> F:
     process ends in order. If it raises, the jobs wait and a deploy fails.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: This is not a function, or it cannot be called without arguments.
     """
     _register(_start_hooks, "on_start", function, ())
     return function
@@ -69,7 +69,7 @@ def around(function: F) -> F:
     of its stored steps. The hook that was defined first is the outermost.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: This is not a generator function, or it cannot be called with one argument.
     """
     if not _is_generator(function):
         raise WrongType(f"around takes a generator function, which yields where the job runs; not {function!r}")
@@ -80,6 +80,7 @@ def around(function: F) -> F:
 def _register(
     table: dict[object, tuple[str, Function]], kind: str, function: Function, arguments: tuple[str, ...]
 ) -> None:
+    """Check that a hook can be called with these arguments, and enter it into `table` under a new key."""
     if not inspect.isfunction(function):
         raise WrongType(f"{kind} decorates a function, not {function!r}; write @{kind} without parentheses")
     try:
@@ -123,6 +124,7 @@ def start_process(hooks: Hooks) -> None:
 
 
 def _start(hook: Function) -> ExitStack:
+    """Run a hook of `on_start`, a generator only up to its `yield`. Closing the returned stack runs the rest."""
     ending = ExitStack()
     if inspect.isasyncgenfunction(hook):
         ending.enter_context(_on_the_loop(asynccontextmanager(hook)()))

@@ -97,6 +97,8 @@ def requests(connection: socket.socket) -> Iterator[Start | Stop]:
 
 
 class _Overlapping:
+    """Runs several jobs at once in this process: coroutines on the event loop, and plain functions on threads."""
+
     def __init__(self, tasks: Mapping[str, JobTask], overlap: int, connection: socket.socket) -> None:
         from concurrent.futures import ThreadPoolExecutor
 
@@ -109,6 +111,7 @@ class _Overlapping:
         self._threads: dict[str, int] = {}
 
     def run(self) -> None:
+        """Start the thread that reads requests, and run the event loop until the job runner hangs up."""
         import asyncio
 
         loop = self._loop
@@ -121,6 +124,7 @@ class _Overlapping:
                 loop.run_until_complete(asyncio.wait(unfinished))
 
     def _read(self) -> None:
+        """Start and stop runs as the job runner requests, and stop the loop when it hangs up. Runs on a thread."""
         loop = self._loop
         for request in requests(self._connection):
             if isinstance(request, Stop):
@@ -137,6 +141,7 @@ class _Overlapping:
             rp.send(self._connection, rp.encode(answer), None)
 
     def _stack_of(self, job_id: str) -> str:
+        """Describe where a run is: its waiting coroutine, its thread, or else the main thread, which it may block."""
         import asyncio
 
         task, thread = self._coroutines.get(job_id), self._threads.get(job_id)
@@ -145,6 +150,7 @@ class _Overlapping:
         return stacks.of_frame(sys._current_frames().get(thread or threading.main_thread().ident or 0))
 
     def _call(self, request: Start) -> None:
+        """Run the job of a plain function on a thread of the executor, and send its report."""
         self._threads[request.id] = threading.get_ident()
         try:
             report = self._tasks[request.function].run_guarded(request.id, request.claim)
@@ -161,10 +167,12 @@ class _Overlapping:
         self._send(Done(request.id, records.encode(report)))
 
     def _cancel(self, job_id: str) -> None:
+        """Cancel a run if it is a coroutine. A run on a thread cannot be cancelled."""
         if job_id in self._coroutines:
             self._coroutines[job_id].cancel()
 
     def _on_task_end(self, job_id: str, task: asyncio.Task[None]) -> None:
+        """Forget an ended coroutine. For a cancelled one, send an empty report, unless the process is stopping."""
         if self._coroutines.get(job_id) is task:
             del self._coroutines[job_id]
         if task.cancelled() and not interrupt.requested:

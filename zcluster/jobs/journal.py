@@ -114,6 +114,7 @@ class Journal:
 
     @cached_property
     def outcomes(self) -> dict[str, StepRecord]:
+        """The stored facts other than steps, by name: failures of steps, results of children, and the like."""
         return self._list(self.data.outcomes)
 
     def _list(self, prefix: str) -> dict[str, StepRecord]:
@@ -126,7 +127,7 @@ class Journal:
             self.end(Replaced())
 
     def confirm_claim(self) -> None:
-        """Renew a claim that may have been parked.
+        """Write the job's claim again before a late start, because the job may be shown as waiting meanwhile.
 
         Raises:
             Replaced: If it has ended or the queue is paused.
@@ -160,7 +161,7 @@ class Journal:
         """Return the value if it fits into a step.
 
         Raises:
-            TooLarge: A size limit is exceeded.
+            TooLarge: The value and a step's header exceed `value_bytes_max`. `subject` begins the message.
         """
         check_size(value, subject, self.value_bytes_max, records.STEP_HEADER_BYTES)
         return value
@@ -209,6 +210,7 @@ class Journal:
 
     # -- ending -------------------------------------------------------------------------------------------------------
     def end(self, ending: Suspend | Replaced) -> NoReturn:
+        """Raise the exception that ends this run, and remember it in case the job's function swallows it."""
         self.ending = ending
         raise ending
 

@@ -46,7 +46,7 @@ class Fork:
         grace_s: the time that a worker which is being stopped gives a running job.
 
     Raises:
-        LimitReached: A limit of the operating system or of the cluster was reached.
+        LimitReached: The operating system refuses to create the copy or its socket.
     """
 
     def __init__(
@@ -118,6 +118,7 @@ class Fork:
 
 
 def _use_loader(load: Callable[[], Mapping[str, Function]]) -> None:
+    """Make `load` the source of this process's job functions. It is called at first use, and its result is kept."""
     execute.load_functions = cache(load)
 
 

@@ -151,6 +151,7 @@ class QueueLoop:
         return len(self._futures)
 
     def drain(self) -> None:
+        """Ask the loop to claim no more jobs, and to end when its runs have. Does not wait."""
         self._inbox.put((self._scheduler.drain, ()))
 
     def interrupt(self) -> None:
@@ -165,9 +166,12 @@ class QueueLoop:
         self.drain()
 
     def store_filled(self, fill: float) -> None:
+        """Tell the scheduler which share of the store's quota is in use, so that it can delete old jobs early."""
         self._inbox.put((self._scheduler.store_filled, (fill, time.time_ns())))
 
     def skip_delays(self, done: threading.Event) -> None:
+        """Ask the loop to end all pending delays once it has seen all earlier writes, and then to set `done`."""
+
         def skip() -> None:
             self._scheduler.backlog.advance(NEVER)
             done.set()
@@ -175,6 +179,7 @@ class QueueLoop:
         self._inbox.put((self._sync_then, (skip,)))
 
     def notify_when_idle(self, idle: threading.Event) -> None:
+        """Ask the loop to set `idle` once it has seen all earlier writes, and no job runs or can start."""
         self._inbox.put((self._sync_then, (partial(self._idle_waiters.append, idle),)))
 
     def _sync_then(self, action: Callable[[], None]) -> None:
@@ -187,7 +192,7 @@ class QueueLoop:
         """Serve the queue until it has drained or is abandoned.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The job runner's client has been closed.
             Exception: Errors that no retry can mend.
         """
         scheduler, sleep_s = self._scheduler, 0.0
@@ -205,12 +210,14 @@ class QueueLoop:
             self._leave()
 
     def _has_drained(self) -> bool:
+        """Return whether the loop may end: it is draining, and has neither a run nor a claim in doubt."""
         scheduler = self._scheduler
         if not scheduler.draining or scheduler.runs:
             return False
         return scheduler.in_sync or not self.registered.is_set()  # in doubt, there may be claims without a run
 
     def _receive(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for the inbox, and handle all that it holds. Then look at the polled tasks."""
         inbox = self._inbox
         if self._watch is not None:
             self._watch.ask()
@@ -249,6 +256,7 @@ class QueueLoop:
         return 0.0 if not scheduler.in_sync else max(0.0, min(poll_s, (scheduler.next_deadline(now) - now) / SECOND))
 
     def _report_idle(self) -> None:
+        """Set the events of `notify_when_idle`. If a commit has followed the last registration, sync again first."""
         if self._commits_at_sync != self.commits:  # a commit may have made jobs ready by keys that are still under way
             self._scheduler.lose_sync()
             return
@@ -256,11 +264,13 @@ class QueueLoop:
             self._idle_waiters.pop().set()
 
     def _warn(self, text: str) -> None:
+        """Log a warning, unless this loop has logged any within the last WARNING_INTERVAL_S."""
         if time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + WARNING_INTERVAL_S
             LOGGER.warning("the job runner of queue %r %s", self._scheduler.keys.queue, text)
 
     def _leave(self) -> None:
+        """At the end of `run`, cancel the remaining tasks, close the watch, and revoke the job runner's lease."""
         _cancel(list(self._futures.values()), running=True)
         if self._watch is not None:
             self._watch.close()
@@ -270,6 +280,10 @@ class QueueLoop:
 
     # -- the store ----------------------------------------------------------------------------------------------------
     def _register(self) -> None:
+        """Write a new value to the job runner's key. The scheduler is in sync once the watch delivers that value.
+
+        Without a watch, this first lists the queue and opens one. Without a live lease, it gets a new one.
+        """
         scheduler, kv = self._scheduler, self._kv
         if self._watch is None:
             revision = kv.revision()
@@ -297,6 +311,7 @@ class QueueLoop:
         self._inbox.put((self._on_changes, (watch, answer)))
 
     def _on_changes(self, watch: InboxWatch, answer: object) -> None:
+        """Pass an answer of the watch to the scheduler. If the watch has failed, the next turn lists the queue."""
         try:
             changes = watch.changes(answer)
         except WATCH_ERRORS as error:
@@ -312,6 +327,7 @@ class QueueLoop:
             self._scheduler.change(key, value)
 
     def _commit(self, batch: Batch) -> None:
+        """Send a batch as one transaction, and tell the scheduler whether it was committed, refused or rejected."""
         scheduler = self._scheduler
         try:
             transaction = self._kv.transaction()
@@ -388,17 +404,20 @@ class QueueLoop:
         return not (has_mark or future.running() or future.done())
 
     def _dead_runners(self) -> list[str]:
+        """Return the ids of the other job runners whose mark of presence is gone, which proves their death."""
         presence, scheduler = self._presence, self._scheduler
         others = (name for name, record in scheduler.runners.items() if record.present and name != scheduler.id)
         return [name for name in others if presence is not None and not presence.is_set(runner_mark(name))]
 
     def _exists(self, parent: Parent) -> bool:
+        """Return whether a child's parent is still in the store. An unreadable record counts as the parent."""
         value = self._kv.get(QueueKeys(parent.queue).jobs + parent.id)
         record = None if value is None else records.JOB.try_read(value)
         return value is not None and (record is None or record.created == parent.created)
 
     # -- tasks --------------------------------------------------------------------------------------------------------
     def _act(self) -> None:
+        """Submit and cancel the tasks that the scheduler asks for, and arrange to learn when the new ones end."""
         start, stop, recall = self._scheduler.take_actions(time.time_ns())
         for function, entries in groupby(start, lambda entry: entry.record.function):
             self._start(function, list(entries))
@@ -416,6 +435,7 @@ class QueueLoop:
                 threading.Thread(target=_cancel, args=(futures, running), name="zcluster-cancel", daemon=True).start()
 
     def _start(self, function: str, entries: list[Entry]) -> None:
+        """Submit the claimed jobs of one function. Those that cannot be submitted are finished as not started."""
         launcher = self._launchers[function]
         try:
             for is_alone, group in groupby(entries, lambda entry: entry.id in self._alone):
@@ -450,6 +470,7 @@ class QueueLoop:
         self._inbox.put((self._on_task_end, (entry,)))
 
     def _on_task_end(self, entry: Entry) -> None:
+        """Give the scheduler the outcome of a run whose task has ended: its report, or what its error means."""
         future, duration = self._futures.pop(entry.id), None
         try:
             outcome, duration = decode_report(future.result())
@@ -489,6 +510,7 @@ class QueueLoop:
         return Raised("CancelledError: its task was cancelled", "concurrent.futures.CancelledError", final=True)
 
     def _unstartable(self, entry: Entry, error: BaseException) -> NotStarted:
+        """Log a warning about a run that could not begin, and return the outcome that puts its job back."""
         outcome = unstartable(error)
         self._warn(f"puts the jobs of {entry.record.function} back, because {outcome.reason}")
         return outcome

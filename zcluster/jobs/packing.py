@@ -53,6 +53,7 @@ def pack(value: object) -> bytes:
 
 
 def _to_plain(value: Any) -> object:
+    """Convert a value that msgspec cannot encode: a path, a `_Zoned` or a pydantic model. Others raise TypeError."""
     if isinstance(value, PurePath):
         return str(value)
     if isinstance(value, _Zoned):
@@ -78,12 +79,14 @@ def _zone_name(moment: datetime) -> str:
 
 
 def _has_zone(value: object) -> bool:
+    """Return whether a value is or holds a datetime that is not in UTC. Pydantic models are not searched."""
     if isinstance(value, datetime):
         return bool(value.utcoffset() or _zone_name(value))
     return type(value) not in ATOMS and not is_model(value) and any(map(_has_zone, parts(value) or ()))
 
 
 def _keep_zones(value: Any) -> Any:
+    """Return a copy of plain data in which each datetime that is not in UTC is wrapped in a `_Zoned`."""
     if isinstance(value, dict):
         return {_keep_zones(key): _keep_zones(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -92,6 +95,7 @@ def _keep_zones(value: Any) -> Any:
 
 
 def _notes_of(value: Any) -> Any:
+    """Return the tree of a value's time zones and unset fields, which JSON loses. It is false if there are none."""
     if type(value) in ATOMS:
         return None
     if isinstance(value, datetime):
@@ -104,6 +108,7 @@ def _notes_of(value: Any) -> Any:
 
 
 def _children(value: Any) -> dict[Any, Any]:
+    """Return the parts of a value: a pydantic model's by field name, and any other's by index."""
     return model_fields(value) if is_model(value) else dict(enumerate(parts(value) or ()))
 
 
@@ -164,6 +169,7 @@ def _without_notes(value: Any, notes: Notes) -> Any:
 
 
 def _from_plain(notes: Notes, kind: Any, value: Any) -> object:
+    """Convert a decoded value to a type that msgspec does not know: a pydantic model, with its notes, or a path."""
     if hasattr(kind, "model_validate"):  # not strictly, because the JSON form has strings for dates and the like
         return apply_notes(kind.model_validate(value, strict=False), notes.get(id(value)))
     if isinstance(kind, type) and issubclass(kind, PurePath):

@@ -18,10 +18,12 @@ from zcluster.transport import liveness
 
 
 def runner_mark(runner: str) -> int:
+    """Return the number of the mark that a job runner holds while it lives: a hash of its id."""
     return int.from_bytes(blake2b(runner.encode(), digest_size=8).digest()) >> 2
 
 
 def run_mark(runner: str, job_key: str) -> int:
+    """Return the number of the mark that a process holds while it runs this job for this job runner."""
     return runner_mark(f"{runner} {job_key}")
 
 

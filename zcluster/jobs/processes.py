@@ -110,6 +110,7 @@ class OwnRun:
             self._wake()
 
     def fail(self, ending: Ending) -> None:
+        """Give the future the exception that a task would have after this ending."""
         if ending.status == p.TIMED_OUT:
             self.future.set_exception(TaskTimeout(f"{ending.text}\n{self.stack}"))
         elif ending.status == p.OVER_MEMORY:
@@ -122,7 +123,7 @@ class _Process:
     """One process with its runs.
 
     Raises:
-        OSError: A system call failed.
+        OSError: A socket or file for the process cannot be opened, or the process cannot be started.
         Unpicklable: A value cannot be pickled or unpickled.
     """
 
@@ -194,6 +195,7 @@ class OwnProcesses:
         return run
 
     def _queue(self, runs: list[OwnRun]) -> None:
+        """Add runs to the pending ones, and wake the group's thread. The first call starts that thread."""
         self._pending += runs
         if self._wakeup is None:
             self._wakeup = Wakeup()
@@ -217,6 +219,7 @@ class OwnProcesses:
 
     # -- the thread ---------------------------------------------------------------------------------------------------
     def _run(self) -> None:
+        """Run `_serve` on the group's thread. After an error, fail all runs, end the processes, and go on."""
         while not self._is_closing or self._processes or self._pending:
             try:
                 self._serve()
@@ -228,6 +231,7 @@ class OwnProcesses:
                     self._remove(process, Ending(p.DIED, f"its process could not be supervised: {error}"))
 
     def _serve(self) -> None:
+        """Enforce limits, hand out runs and handle events, until the group is closing and has no process left."""
         while True:
             now = time.monotonic_ns()
             for process in self._processes:
@@ -259,6 +263,7 @@ class OwnProcesses:
                 self._start_process()
 
     def _give(self, process: _Process, run: OwnRun, now: Nanoseconds) -> None:
+        """Assign a run to a process and start its timeout; `_tend` sends the request. A check succeeds at once."""
         if not run.future.set_running_or_notify_cancel():
             return
         if run.request is None:
@@ -283,6 +288,7 @@ class OwnProcesses:
             self._watch(process, descriptor, self._on_event)
 
     def _refuse_pending(self, error: NotReady) -> None:
+        """Fail all runs that wait for a process with this error."""
         while self._pending:
             if (run := self._pending.popleft()).future.set_running_or_notify_cancel():
                 run.future.set_exception(error)
@@ -357,6 +363,7 @@ class OwnProcesses:
             self._watch(process, connection.fileno(), self._receive)
 
     def _receive(self, process: _Process) -> None:
+        """Handle the answers that a process has sent. If it has hung up, it gets no further runs."""
         connection = process.connection
         if connection is None:
             return
@@ -408,6 +415,7 @@ class OwnProcesses:
             self._on_exit(process)
 
     def _on_exit(self, process: _Process) -> None:
+        """Read the last answers of an ended process, and remove it. If it never connected, fail the pending runs."""
         runner = process.runner
         self._receive(process)
         ending = runner.ending or Ending(p.DIED, f"its process died ({describe_exit(runner.exit_code or 0)})")
@@ -417,6 +425,7 @@ class OwnProcesses:
         self._remove(process, ending)
 
     def _remove(self, process: _Process, ending: Ending) -> None:
+        """Close an ended process's descriptors, and fail its runs; with Displaced if another run may be the cause."""
         stack = process.runner.noted_stack()
         for descriptor in list(process.watched):
             self._unwatch(process, descriptor)

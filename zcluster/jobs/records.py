@@ -376,6 +376,7 @@ def schedule_key(function: str) -> str:
 
 
 def stored_schedule_key(name: str) -> str:
+    """Return the `key` option of a stored schedule's jobs, which keeps them from overlapping."""
     return f"schedule named {name}"
 
 
@@ -390,10 +391,12 @@ def hooked_id(job_id: str, record: JobRecord) -> str | None:
 
 
 def sent_signal(name: str) -> str:
+    """Return the name of the signal that `Job.send` sets for values of this name."""
     return f"sent/{name}"
 
 
 def child_signal(step: str) -> str:
+    """Return the name of the signal that is set when the child of this step ends."""
     return f"child/{step}"
 
 

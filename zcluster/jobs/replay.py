@@ -104,6 +104,7 @@ class _Copier:
             self._above.pop()
 
     def _take_apart(self, value: Any, pickled: list[Any], path: str, depth: int) -> Any:
+        """Return a stand-in for a container, exception or object, made of copies of its parts; or raise ValueError."""
         if type(value) in (list, tuple):
             return type(value)(self.copy(item, path, depth) for item in value)
         if type(value) is dict:
@@ -115,6 +116,7 @@ class _Copier:
         return self._recipe(value, (), self._copies(self._attributes(value), path, depth))
 
     def _copy_error(self, error: BaseException, pickled: list[Any], path: str, depth: int) -> _Recipe:
+        """Return the recipe for an exception with its attributes and causes. `pickled` is from `_round_trip`."""
         attributes = self._attributes(error)
         chain = {name: link for name in ("__cause__", "__context__") if (link := getattr(error, name)) is not None}
         attributes |= chain | {"__suppress_context__": error.__suppress_context__}
@@ -132,6 +134,7 @@ class _Copier:
         return self._recipe(error, args, self._copies(attributes, path, depth))
 
     def _recipe(self, value: object, args: tuple[Any, ...], attributes: dict[str, Any]) -> _Recipe:
+        """Return a recipe that rebuilds a value without its constructor. Raise ValueError if a trial of it fails."""
         recipe = _Recipe(rebuild, type(value), args, attributes)
         try:
             values.load(values.dump(recipe))
@@ -149,6 +152,7 @@ class _Copier:
         return kept | vars(value)
 
     def _copies(self, parts: dict[Any, Any], path: str, depth: int) -> dict[Any, Any]:
+        """Copy each value of a dictionary. Those without a stand-in are left out, and noted in `lost`."""
         copies = {}
         for name, part in parts.items():
             try:
@@ -172,6 +176,7 @@ def _holds_error(value: Any) -> bool:
 
 
 def load_exception(stored: bytes) -> Exception:
+    """Return the exception that `dump_exception` has encoded, or a RuntimeError with its text if that fails."""
     text, data = decode_plain(stored)
     try:
         loaded = values.load(data)

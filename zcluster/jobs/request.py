@@ -58,8 +58,8 @@ class Options(NamedTuple):
         """Return these options with changes applied. None changes nothing.
 
         Raises:
-            InvalidInput: The input is invalid.
-            WrongType: A value has the wrong type.
+            InvalidInput: A name, number or time is not valid, or both `delay` and `at` are given.
+            WrongType: An option is unknown, or its value has an unsuitable type.
         """
         for name in changes.keys() - _CHECKS.keys():
             advice = "; give it to @zcluster.job" if name in JobSpec._fields else ""
@@ -146,8 +146,8 @@ class Template:
         record: what its jobs have in common.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: `function` is neither a job function nor a spec.
+        InvalidInput: The options have `replace` without a `key`.
     """
 
     def __init__(self, function: Function | JobSpec, chosen: Options, value_bytes_max: int) -> None:
@@ -193,7 +193,7 @@ class Template:
         """Return the `arguments` and `texts` of a job's record.
 
         Raises:
-            WrongType: A value has the wrong type.
+            WrongType: The function does not take these arguments, or one of them cannot be stored.
         """
         if self.signature is not UNTYPED:
             return self.signature.encode_arguments(args, kwargs), b""
@@ -204,7 +204,7 @@ class Template:
         """Like `make`, with the results of `encode`.
 
         Raises:
-            TooLarge: A size limit is exceeded.
+            TooLarge: The arguments exceed `value_bytes_max`.
         """
         chosen = self._options
         now = CLOCK.read()
@@ -230,6 +230,7 @@ def template_of(function: Function, chosen: Options, value_bytes_max: int) -> Te
 
 @lru_cache(maxsize=256)
 def _cached_template(function: Function, marker: object, chosen: Options, value_bytes_max: int) -> Template:
+    """Make a Template. `marker` is only part of the cache's key, so that a function with a new spec gets a new one."""
     return Template(function, chosen, value_bytes_max)
 
 

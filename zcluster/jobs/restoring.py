@@ -79,6 +79,7 @@ class _Builder:
         self._decoders: dict[int, tuple[Any, Callable[[Any], Any]]] = {}
 
     def build(self, annotation: Any, data: Any) -> Any:
+        """Rebuild a value of any annotation from its MessagePack, part by part."""
         origin = typing.get_origin(annotation)
         members = typing.get_args(annotation)
         kind = origin or annotation
@@ -99,6 +100,7 @@ class _Builder:
         return self._decode(annotation, data)
 
     def _decode(self, annotation: Any, data: Any) -> Any:
+        """Decode a value in the ordinary way, with the checks of its class."""
         if id(annotation) not in self._decoders:  # an annotation need not be hashable
             self._decoders[id(annotation)] = (annotation, unpacker(annotation))
         return self._decoders[id(annotation)][1](data)
@@ -122,6 +124,7 @@ class _Builder:
         return [self.build(members[0], part) for part in parts]
 
     def _instance(self, annotation: Any, kind: Any, data: Any) -> Any:
+        """Rebuild an instance of the class `kind` in the way that suits its library."""
         if hasattr(kind, "model_validate"):
             return self._model(kind, data)
         if kind.__module__.partition(".")[0] in ("pydantic", "pydantic_core"):
@@ -231,6 +234,7 @@ def _default(field: Any) -> Any:
 
 
 def _call_hook(instance: object, name: str, *args: object) -> None:
+    """Call a method such as `__post_init__` if the instance has it, and ignore any exception."""
     with suppress(Exception):
         getattr(instance, name)(*args)
 

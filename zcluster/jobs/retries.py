@@ -60,5 +60,6 @@ def _members(error: BaseException) -> list[BaseException]:
 
 
 def _wait(retry: Retry, spec: JobSpec) -> int:
+    """Return the nanoseconds until the next attempt after a `Retry`. This does not wait."""
     after = getattr(retry, "after", None)  # a subclass may not have called the constructor
     return (spec.backoff or RETRY_AFTER) if after is None else options.checked_duration("after", after)

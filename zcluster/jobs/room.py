@@ -170,6 +170,7 @@ def _batches(writes: list[Write]) -> Iterator[list[Write]]:
 
 
 def _commit(writes: list[Write]) -> Steps[bool]:
+    """Commit writes. Return False if a comparison has failed, the transaction is too large, or the store is busy."""
     try:
         return bool((yield partial(transact, writes)))
     except (Busy, TooLarge):

@@ -127,8 +127,8 @@ class Run:
         Each call is one write. Reports are dropped while the store is unavailable or full.
 
         Raises:
-            WrongType: A value has the wrong type.
-            TooLarge: A size limit is exceeded.
+            WrongType: The value is not plain data, and so cannot be stored.
+            TooLarge: The value exceeds `value_bytes_max`.
         """
         journal = self._journal
         data = journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
@@ -192,6 +192,7 @@ class Run:
         return signature.result.encode(result, what)
 
     def _store_result(self, name: str, signature: Signature, result: object, block: Block) -> None:
+        """Store a step's result, once the SQL writes of `block` are committed. An unstorable one is a final error."""
         try:
             value = self._encode_result(name, signature, result)
             self._journal.check_size(value, f"the result of step {name!r} has")
@@ -328,6 +329,10 @@ class Run:
                 self._commit_transaction(name, transaction)
 
     def _commit_transaction(self, name: str, transaction: Transaction) -> None:
+        """Commit the transaction of a step. If its outcome is unknown or the store is full, end the run instead.
+
+        The job then runs again. With `rerun=False` it may not, so the error is raised.
+        """
         journal = self._journal
         try:
             if transaction.commit(TRANSACTION_TIMEOUT_S):
@@ -349,6 +354,7 @@ class Run:
 
     # -- children -----------------------------------------------------------------------------------------------------
     def _child_result(self, name: str, queue: str, child_id: str, signature: Signature, timeout: int | None) -> Any:
+        """Return a child's decoded result, for `Child.result`. Note in the journal whether the child has failed."""
         try:
             result = self._child_outcome(name, QueueKeys(queue), child_id, timeout)
         except JobFailed:
@@ -444,15 +450,18 @@ class Run:
         self._store_outcome(self._failure_name(name, call), "failure", dump_exception(error, size_bytes_max))
 
     def _count_call(self, name: str) -> int:
+        """Count one more call of this step, or of this child's `result`, and return its number in this run, from 1."""
         self._calls[name] = call = self._calls.get(name, 0) + 1
         return call
 
     def _failure_name(self, name: str, call: int) -> str:
+        """Return the name of the outcome for this call's failure. It differs after a retry, but not after a wait."""
         record = self._journal.record  # a retry changes one of these fields
         deferrals = f"+{record.deferrals}" if record.deferrals else ""
         return f"failure {record.queued:x} {record.failures}{deferrals} {call} {name}"
 
     def _repeat_failure(self, name: str, call: int) -> None:
+        """Raise the exception that an earlier run has stored for this call, if there is one since the last retry."""
         stored = self._journal.outcomes.get(self._failure_name(name, call))
         if stored is not None:
             from zcluster.jobs.replay import load_exception
@@ -464,6 +473,7 @@ class Run:
         return self._journal.commit(step_write(self._journal.data.steps + name, kind, value), *others)
 
     def _store_outcome(self, name: str, kind: str, value: bytes) -> None:
+        """Store a fact that later runs must see too, other than a finished step, and add it to `journal.outcomes`."""
         journal = self._journal
         journal.commit(step_write(journal.data.outcomes + name, kind, value))
         journal.outcomes[name] = records.StepRecord(records.FORMAT, kind, 0, value)

@@ -56,9 +56,9 @@ class Code:
         queues: those of the functions, and those that the modules name.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
-        Conflict: The request conflicts with the current state.
+        InvalidInput: A module cannot be imported or names an invalid queue, or the sources have no job function.
+        WrongType: A source is neither a module, its name, nor a job function.
+        Conflict: Two job functions have the same name.
     """
 
     def __init__(self, sources: Iterable[Source]) -> None:
@@ -237,6 +237,7 @@ class JobRunner:
         return 0.005
 
     def _run_loop(self, loop: QueueLoop) -> None:
+        """Run a queue's loop on this thread. Keep the first error of any loop, and tell `_supervise` of the end."""
         try:
             loop.run()
         except BaseException as error:

@@ -85,7 +85,7 @@ def cron_schedule(line: object, timezone: object) -> Schedule:
     """Check a cron line and a time zone.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The line is malformed or matches no date, or the time zone is unknown.
     """
     from cronsim import CronSimError
 

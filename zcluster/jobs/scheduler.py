@@ -89,6 +89,7 @@ class Batch:
         self._bytes = 0
 
     def all_writes(self) -> list[Write]:
+        """Return the writes, followed by the conditions of the claims."""
         return [*self.writes, *filter(None, (self.turn, self.unpaused))]
 
     def add(self, write: Write) -> None:
@@ -340,6 +341,7 @@ class Scheduler:
             self._housekeeping_at = now + HOUSEKEEPING_INTERVAL
 
     def _next_housekeeping(self) -> int:
+        """Return when the summary or a deletion is next due; NEVER unless this job runner is the senior."""
         if not self.is_senior:
             return NEVER
         work_at = 0 if self._summary_is_stale else self.sweeper.next_work()
@@ -476,6 +478,7 @@ class Scheduler:
             heapq.heappush(firsts, (ready_rank(entry), entry))
 
     def _is_suspect_active(self) -> bool:
+        """Return whether any job runner has a job that has lost several job runners in a row."""
         return any(entry.record.interruptions >= SUSPECT_INTERRUPTIONS for entry in self.backlog.active.values())
 
     def _next_turn(self) -> Write:

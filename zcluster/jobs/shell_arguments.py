@@ -81,6 +81,7 @@ def _item_converter(of_list: Converter) -> Converter:
 
 
 def _choose_one(converter: Converter, argument: object) -> Any:
+    """Return the text of a ShellArgument if only that fits or a Decimal is wanted, and else its value."""
     if type(argument) is not ShellArgument:
         return argument
     decoded = _try_decode(converter, 1 if _is_huge(argument.value) else argument.value)

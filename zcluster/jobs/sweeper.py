@@ -69,7 +69,10 @@ class Sweeper:
             self._gave_way_at = now
 
     def parents_to_check(self, now: int) -> list[Parent]:
-        """Return jobs, possibly of other queues, that have expired children here. Report those that are gone."""
+        """Return the parents of held children that are due for a look, and double the time until their next.
+
+        The caller looks them up in the store, and calls `parent_gone` for those that no longer exist.
+        """
         due = [parent for parent, held in self._held.items() if held.check_at <= now]
         for parent in due:
             held = self._held[parent]
@@ -78,6 +81,7 @@ class Sweeper:
         return due
 
     def parent_gone(self, parent: Parent) -> None:
+        """Release the held children of a parent that no longer exists, so that `writes` deletes them."""
         self._doomed += self._held.pop(parent).entries
 
     def next_parent_check(self) -> int:
@@ -90,7 +94,7 @@ class Sweeper:
         return self._backlog.next_deletion()
 
     def writes(self, now: int) -> Iterator[Write]:
-        """Delete jobs, and the signals of jobs that are gone. Call `restore` for each write that is not committed."""
+        """Yield the deletions of jobs and of ownerless signals. Call `restore` for each that is not committed."""
         backlog, expired = self._backlog, self._backlog.pop_deletable(now)
         while True:
             if self._doomed:
@@ -114,13 +118,14 @@ class Sweeper:
                 data = ""
 
     def restore(self, write: Write) -> None:
-        """Take back a write of any origin that was not committed."""
+        """Queue a job's deletion or the `gave_way` note again, after its transaction failed. Ignore other writes."""
         if write.key == self._keys.gave_way and write.value is not None:
             self._gave_way_at = records.GAVE_WAY.read(write.key, write.value).at
         elif write.value is None and write.key.startswith(self._keys.jobs):
             self._doomed.append(self._backlog.jobs[write.key[len(self._keys.jobs) :]])
 
     def _doom(self, entry: Entry, now: int) -> None:
+        """Queue a job for deletion. A child is held instead, until its parent is found to be gone."""
         parent = entry.record.parent
         if parent is None:
             self._doomed.append(entry)

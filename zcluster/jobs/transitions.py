@@ -389,6 +389,7 @@ def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int
 
 
 def _died(record: JobRecord, reason: str, now: int) -> JobRecord:
+    """Return the record as failed for good, with a WorkerDied error that gives this reason."""
     return replace(record, state="failed", ended=now, error=f"WorkerDied: {reason}", error_type=WORKER_DIED)
 
 

@@ -68,6 +68,7 @@ class UncommittedSteps:
         self._journal.commit(record)
 
     def _on_commit(self, name: str, step: Step, write: SqlWrite) -> None:
+        """Note that one SQL write of a step is committed. After its last one, store the step."""
         with self._lock:
             step.sql_writes.discard(write)
             if step.sql_writes or self._steps.get(name) is not step:
@@ -117,6 +118,11 @@ class UncommittedSteps:
         self._finish(None)
 
     def _finish(self, error: BaseException | None) -> None:
+        """At the end of the job's function, drop the steps that are still uncommitted, and log a warning.
+
+        If the run has ended by a wait that lost such a step, cancel that wait. WaitInTransaction is then raised, unless
+        `error` is an ordinary exception.
+        """
         if not self._steps:
             return
         with self._lock:
@@ -136,6 +142,7 @@ class UncommittedSteps:
         )
 
     def _refusal(self, names: list[str], wait: BaseException | None) -> WaitInTransaction:
+        """Return the error for a wait inside an SQL transaction, and mark it as one that no retry can help."""
         refusal = WaitInTransaction(
             f"the job waits inside an SQL transaction, which rolls back the writes of {_listed(names)}. "
             "Begin and commit the transaction inside the step, not around the wait; then deploy, and retry the job"

@@ -118,6 +118,7 @@ def _check_shape(data: bytes) -> None:
 
 
 def _is_deeper(plain: object, depth: int) -> bool:
+    """Return whether plain data has more than `depth` levels of lists, tuples and dicts."""
     level: list[Any] = [plain]
     for _ in range(depth + 1):
         containers = [value for value in level if type(value) in (list, dict, tuple)]
@@ -173,6 +174,7 @@ class Signature:
                 self._keywords[name] = converter
 
     def _at(self, position: int) -> tuple[str, Converter]:
+        """Return the label for messages and the converter of the positional argument at this position."""
         if position < len(self._positional):
             return self._positional[position]
         return str(position + 1), self._other_positional
@@ -210,6 +212,7 @@ class Signature:
         return _encode((positional, keywords))
 
     def _check_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise WrongType unless the function takes this number of positional arguments and these keywords."""
         shape = (len(args), *kwargs)
         if self._signature is not None and shape not in self._valid_shapes:
             try:
@@ -281,6 +284,7 @@ _signatures: Final[WeakKeyDictionary[Callable[..., Any], Signature]] = WeakKeyDi
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
+    """Return a callable's signature, or None if it has none. A class counts as returning its own instances."""
     try:
         if sys.version_info >= (3, 14):
             from annotationlib import Format

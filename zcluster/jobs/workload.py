@@ -78,6 +78,10 @@ class Workload:
         self._is_draining = self._recall_all = False
 
     def weight(self, function: str) -> int:
+        """Return the nanoseconds of a worker that one claim of this function counts as, from WEIGHT_MIN to SLOT.
+
+        A function that is known to be short weighs less, so several of its jobs are claimed for each worker.
+        """
         duration = self._durations.get(function, SLOT)
         if duration >= SLOT or function in self._never_ahead:
             return SLOT
@@ -95,6 +99,10 @@ class Workload:
         self._is_draining = self._recall_all = True
 
     def finish(self, job_id: str, outcome: Outcome, duration: int | None = None) -> LocalRun:
+        """Record a run's outcome, free its share of the lane, and update its function's estimated duration.
+
+        The run stays in `runs` until its job's record no longer names this job runner.
+        """
         run = self.runs[job_id]
         if run.outcome is None:
             self._loads[self.lanes[run.function]] -= run.weight
@@ -139,6 +147,7 @@ class Workload:
         return actions
 
     def _add(self, entry: Entry, now: int) -> None:
+        """Create the run of a new claim, and add its weight to its lane."""
         function = entry.record.function
         lane, weight = self.lanes[function], self.weight(function)
         self.runs[entry.id] = run = LocalRun(function, weight, now, entry)
@@ -147,6 +156,7 @@ class Workload:
             self._unchecked[entry.id] = run
 
     def next_deadline(self, now: int) -> int:
+        """Return when `take_actions` or `overdue` next has something to do."""
         return now if self.touched else min(self._stuck_at(), self._next_check())
 
     # -- short jobs that turn out long --------------------------------------------------------------------------------
@@ -158,6 +168,10 @@ class Workload:
         return NEVER
 
     def _recall(self) -> Iterator[str]:
+        """Yield the ids of the runs to give back: all after `drain`, and else those that were claimed as short.
+
+        Each counts as a full SLOT from now on, and the estimated duration of its function is forgotten.
+        """
         for job_id, run in self.runs.items():
             if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
                 self._loads[self.lanes[run.function]] += SLOT - run.weight
@@ -168,7 +182,10 @@ class Workload:
 
     # -- runs that wait for a worker ----------------------------------------------------------------------------------
     def overdue(self, now: int) -> list[str]:
-        """Return the jobs that were claimed a while ago. Tell `not_begun` of those that still wait for a worker."""
+        """Return the jobs that were claimed PARK_AFTER ago, each only once.
+
+        The caller checks them, and calls `not_begun` for those that still wait for a worker.
+        """
         overdue = []
         while self._next_check() <= now:
             overdue.append(next(iter(self._unchecked)))
@@ -183,6 +200,7 @@ class Workload:
         self._not_begun[job_id] = self.runs[job_id]
 
     def claims_to_park(self) -> list[Entry]:
+        """Return the claims of the runs that wait for a worker. Forget those that have changed or ended since."""
         waiting = self._not_begun.items()
         self._not_begun = {job_id: run for job_id, run in waiting if run.claim.current and run.outcome is None}
         return [run.claim for run in self._not_begun.values()]
