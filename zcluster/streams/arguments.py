@@ -96,6 +96,7 @@ def checked_retention(
 
 
 def checked_record(key: object, value: object, backend: StreamBackend) -> NewRecords:
+    """Check one record's key, value and size, and return it as a batch of one."""
     plain_key, plain_value = _checked_pair(key, value, backend)
     if plain_key is None:
         return NewRecords(None, [plain_value])

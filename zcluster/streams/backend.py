@@ -41,10 +41,10 @@ class StreamBackend(ABC):
     refusals = 0
 
     def check_record_size(self, size_bytes: int) -> None:
-        """Judge a record above `record_bytes_max`, which may have been raised since.
+        """Check the size of a record that exceeded `record_bytes_max`. A subclass may first read that limit again.
 
         Raises:
-            TooLarge: A size limit is exceeded.
+            TooLarge: The record still exceeds the limit.
         """
         if size_bytes > self.record_bytes_max:
             raise TooLarge(self._too_large_text(size_bytes))
@@ -92,7 +92,7 @@ class StreamBackend(ABC):
         the wait. Return False if this backend has no such notices.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
         """
         return False
 

@@ -223,6 +223,7 @@ class Reader(BaseReader):
             raise
 
     def _put_back(self, record: Record) -> None:
+        """Undo `next`, if a signal handler has raised before the caller had the record."""
         self._records.appendleft(record)
 
     @shielded_with_undo(_put_back)

@@ -111,6 +111,7 @@ class ClusterStreams(StreamBackend):
         return bool((yield from self._run(operations.DELETE, name, timeout=timeout)))
 
     def _run(self, operation: Operation, *arguments: object, timeout: float) -> Steps[Any]:
+        """Send an operation as a linearizable read or as a write, whichever it is, and return its decoded result."""
         op = operation.code, *arguments
         if operation.read_only:
             return decode(op, (yield call(self.store.read, op, "linearizable", timeout)))

@@ -203,10 +203,12 @@ class Fetches(LeaderDuty[Streams]):
         return None
 
     def _result(self, waiter: Waiter, body: bytes) -> Reply:
+        """Return a reply with this encoded page, and count its size against TURN_BYTES_MAX."""
         self._sent_bytes += len(body)
         return Reply(waiter, wire.RESULT, body)
 
     def _park(self, request: Waiting) -> None:
+        """Keep a request until its stream changes or its wait is over. `turn` then answers it."""
         name = request.fetch.name
         self._parked.setdefault(name, Readers(self._position(name), [])).requests.append(request)
         self._parked_count += 1

@@ -71,6 +71,7 @@ class BaseStream:
         return self._send(backend, checked_records(records, backend), checked_expect(expect), timeout)
 
     def _send(self, backend: StreamBackend, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
+        """Append checked records. A refusal by an outage or a busy cluster is counted in `backend.refusals`."""
         try:
             return (yield from backend.append(self.name, records, expect, timeout))
         except (Busy, NoQuorum, Unknown):
@@ -157,6 +158,7 @@ class BaseReader:
         return self._records.popleft()
 
     def _is_done(self) -> bool:
+        """Return whether there is nothing more to fetch. The buffer may still hold records."""
         return self._closed or (not self._follow and self._end is not None and self._start == self._end)
 
     def _fetch(self, remaining: float) -> Steps[None]:

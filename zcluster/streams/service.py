@@ -112,6 +112,10 @@ class Streams(Service):
 
     # -- operations that a transaction may use ------------------------------------------------------------------------
     def _append(self, append: Append) -> Any:
+        """Add a block to a stream's tail, creating the stream if needed. Return its first offset, or an error.
+
+        An error is a list of a code and a text, as in all handlers here.
+        """
         stream = self.streams.get(append.name)
         offset = stream.head.end if stream else 0
         if append.stream_id not in (NO_STREAM, stream.head.id if stream else NO_STREAM):
@@ -140,6 +144,7 @@ class Streams(Service):
         self._tails_bytes -= size_bytes
 
     def _append_all(self, append: Append) -> Any:
+        """Like `_append`, but return [first offset, end] on success."""
         result = self._append(append)
         return [result, result + append.count] if type(result) is int else result
 
@@ -154,6 +159,7 @@ class Streams(Service):
         self._last_id -= 1
 
     def _hold(self, hold: Hold) -> Any:
+        """Note how far a partition of a group has consumed, for `until_consumed`. Ignore another stream's id."""
         stream = self.streams.get(hold.name)
         if stream is None or stream.head.id != hold.stream_id:
             return None
@@ -165,6 +171,7 @@ class Streams(Service):
         return None
 
     def _release(self, release: Release) -> None:
+        """Remove all holds of a group, so that `until_consumed` no longer waits for it."""
         if stream := self.streams.get(release.name):
             self._replace_holds(stream, {group: held for group, held in stream.holds.items() if group != release.group})
 
@@ -230,6 +237,7 @@ class Streams(Service):
         return self._listing
 
     def _expire(self, _: Fields) -> None:
+        """Apply the retention to each stream that has a `max_age`, at the log time of this entry."""
         for name in sorted(self.ageing):
             self._retain(self.streams[name])
 
@@ -238,6 +246,7 @@ class Streams(Service):
 
     # -- limits, retention and sealing --------------------------------------------------------------------------------
     def _too_many_streams(self) -> list[Any] | None:
+        """Return the error result if no further stream may be created, and else None."""
         if len(self.streams) < self.limits.streams_max:
             return None
         text = f"there are {len(self.streams)} streams, and the setting streams_max allows {self.limits.streams_max}"
@@ -247,6 +256,7 @@ class Streams(Service):
         return how_to_raise(setting, self._version) or ", or raise the setting"
 
     def _lack_of_room(self, size_bytes: int) -> list[Any] | None:
+        """Return the error result if the disk is nearly full or these bytes exceed the limit, and else None."""
         if self.limits.disk_is_low:
             return [E_LIMIT, "the disk is nearly full, so nothing was appended; trim or delete a stream, or free space"]
         if self.stored_bytes + size_bytes <= self.limits.bytes_max:
@@ -272,6 +282,7 @@ class Streams(Service):
         stream.seal(self.files, self.limits.segment_bytes)
 
     def _retain(self, stream: StreamState) -> None:
+        """Remove the records that the stream's retention no longer keeps."""
         self._remove_below(stream, stream.first_to_keep(self.now_ms))
 
     def _remove_below(self, stream: StreamState, offset: int) -> None:

@@ -47,6 +47,7 @@ class TailRequest(StandingRequest):
         self._wait_ms = wait_ms
 
     def sent(self, now: Nanoseconds) -> None:
+        """Build the request's body for this sending, and postpone its retry by the time that the leader may wait."""
         super().sent(now)
         self.retry_at += self._wait_ms * MS
         # All waits end together, because the leader passes over every waiting reader whenever the wait of one ends.
@@ -57,6 +58,7 @@ class TailRequest(StandingRequest):
         return type(answer) is list
 
     def handle_answer(self, answer: Any, number: int, now: Nanoseconds) -> TailRequest | None:
+        """Return the next request if the page is empty and a receiver still waits. Otherwise wake the receivers."""
         if self._waits.receivers[self._tail] and self._is_empty(answer):
             return TailRequest(self._waits, self._tail, self._wait_ms)
         self._wake_receivers()
@@ -70,6 +72,7 @@ class TailRequest(StandingRequest):
         return page.start == page.end == self._tail.offset
 
     def handle_refusal(self, code: int, text: str, now: Nanoseconds) -> bool:
+        """Return True, once, to send the request again with a shorter wait. After that, wake the receivers."""
         if self._wait_ms > WAIT_MS_MAX:  # a leader of an earlier release holds no request that long
             self._wait_ms = WAIT_MS_MAX
             return True
@@ -85,10 +88,12 @@ class TailRequest(StandingRequest):
 
 
 def wait_at(session: ClientSession, tail: Tail, receiver: Receiver, now: Nanoseconds) -> None:
-    """See `StreamBackend.notify_of_record`.
+    """Have `receiver` notified when the stream may have a record at this tail. Does not wait.
+
+    This implements `StreamBackend.notify_of_record` for a cluster.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The client's session has been closed.
     """
     session.check_open()
     waits = session.standing.source(TailWaits)

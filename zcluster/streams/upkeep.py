@@ -40,6 +40,7 @@ class Upkeep(LeaderDuty[Streams]):
         self._clock: tuple[int, Nanoseconds] | None = None  # a log time, and when this leader first saw it
 
     def _want(self, limits: Limits) -> None:
+        """Set the limits that `turn` proposes, with and without the flag for a nearly full disk."""
         self._limits = limits
         self._limits_on_low_disk = msgspec.structs.replace(limits, disk_is_low=True)
 
@@ -47,6 +48,7 @@ class Upkeep(LeaderDuty[Streams]):
         self._want(limits_of(settings))
 
     def limits(self) -> dict[str, int]:
+        """Return the limits that are in force, by the names of their settings. They may lag behind those wanted."""
         in_force = self.service.limits
         return {
             "streams_max": in_force.streams_max,
@@ -70,6 +72,10 @@ class Upkeep(LeaderDuty[Streams]):
         return Work([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
 
     def _note_proposal(self, index: Index | None) -> None:
+        """Keep the log index of this duty's proposal, so that no other follows until it is applied.
+
+        None means that it was refused. The estimate of the log time is then dropped.
+        """
         if index is None:
             self._clock = None
         else:

@@ -67,11 +67,13 @@ def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> St
 
 
 def _existing_stream(backend: StreamBackend, keys: Keys) -> Steps[StreamInfo]:
+    """Describe the group's stream, creating it first if it does not exist."""
     stream = yield from backend.info(keys.stream, CALL_S)
     return stream if stream.exists else (yield from backend.configure(keys.stream, {}, CALL_S))
 
 
 def _create(backend: StreamBackend, state: GroupState, stream: StreamInfo, partitions: int) -> Steps[None]:
+    """Try to create a group at the stream's first record. The caller reads the keys again to see the outcome."""
     settings = _starting_at(stream, stream.first, partitions)
     if (yield from _replace(backend, state, settings)):
         # Until this write, `until_consumed` did not wait for the group, so the stream's start may have moved.
@@ -82,6 +84,7 @@ def _create(backend: StreamBackend, state: GroupState, stream: StreamInfo, parti
 
 
 def _starting_at(stream: StreamInfo, offset: int, partitions: int) -> Settings:
+    """Return settings of a new generation, in which all partitions start at `offset`."""
     return Settings(stream.id, random_number(), partitions, start=offset, done=offset)
 
 
@@ -101,6 +104,7 @@ def _replace(backend: StreamBackend, state: GroupState, settings: Settings) -> S
 
 
 def _if_unchanged(kv: Any, state: GroupState) -> Any:
+    """Start a transaction that fails if the settings have changed or a member has joined since `state` was read."""
     transaction = kv.transaction()
     for key in (state.keys.settings, state.keys.joined):
         transaction.compare(key, state.values.get(key))
@@ -108,6 +112,7 @@ def _if_unchanged(kv: Any, state: GroupState) -> Any:
 
 
 def _check_stopped(state: GroupState, action: str) -> None:
+    """Raise Conflict if the group has members. `action` is what they prevent, for the message."""
     if state.members:
         names = ", ".join(sorted({member.name for member in state.members.values()}))
         raise Conflict(

@@ -111,6 +111,7 @@ class AsyncGroup(BaseGroup):
         return batch
 
     async def _next(self, timeout: float) -> AsyncBatch | None:
+        """Return the next batch, with a task that reports it if it is slow. After `stop`, close and return None."""
         member = self._own_member()
         delivery = await self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
         if delivery is None:

@@ -107,6 +107,7 @@ class Group(BaseGroup):
         return self
 
     def _put_back(self, batch: Batch) -> None:
+        """Keep a batch for the next call, because a signal handler has raised before the caller had it."""
         self._unseen = batch
 
     @shielded_with_undo(_put_back)
@@ -130,6 +131,7 @@ class Group(BaseGroup):
         return batch
 
     def _next(self, timeout: float) -> Batch | None:
+        """Return the next batch, with a thread that reports it if it is slow. After `stop`, close and return None."""
         member = self._own_member()
         unseen = self._unseen
         self._unseen = None
@@ -203,6 +205,7 @@ class Group(BaseGroup):
 
     @shielded
     def _close(self, error: BaseException | None) -> None:
+        """Stop and leave the group. `error` has ended the `with` block, and may count against the batch in hand."""
         member = self._own_member()
         self.stop()
         with self._lock, suppress(Closed):

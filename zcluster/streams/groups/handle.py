@@ -35,8 +35,9 @@ def check_options(options: Options, stream: str) -> None:
     """Check the options of a group of this stream.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: A count is not a whole number, or `dead_letters` is not a string.
+        InvalidInput: A number is out of range, `backoff_max` is below `backoff`, or `dead_letters` is not the name of
+            another stream.
     """
     if options.partitions is not None and checked_number(options.partitions, "partitions", 1) > PARTITIONS_MAX:
         raise InvalidInput(f"a group has at most {PARTITIONS_MAX} partitions, not {options.partitions}")
@@ -53,8 +54,8 @@ def checked_pause(value: object, what: str) -> float | None:
     """Convert `backoff` or `backoff_max` to seconds.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: The value is neither a number, a timedelta nor None.
+        InvalidInput: The pause is not above 0, or exceeds PAUSE_S_MAX.
     """
     if value is None:
         return None
@@ -71,8 +72,8 @@ def checked_target(target: SeekTarget) -> SeekTarget:
     """Check the argument of `seek`.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: The target is neither an offset, a datetime nor a string.
+        InvalidInput: The offset or time is out of range, or the string is neither "start" nor "end".
     """
     if isinstance(target, str) and target in ("start", "end"):
         return target
@@ -101,6 +102,7 @@ class _Loop:
 
 
 def _iterate(records: Iterator[Record]) -> Generator[Record, None, None]:
+    """Wrap an iterator in a generator, which `_Loop` can refer to weakly and ask whether it is suspended."""
     yield from records
 
 
@@ -220,6 +222,7 @@ class BaseGroup:
         self._watched_rests = 0  # the member's count when the watcher of slow batches started
 
     def _own_member(self) -> Member:
+        """Return this process's member. In a forked child, first replace the inherited one with a new one."""
         if self._forks != liveness.forks:
             self._reset()
         return self._member
@@ -242,6 +245,7 @@ class BaseGroup:
         return Replayer(self._stream.client, self._keys, progress).run(source, self._options.dead_letters)
 
     def _reopen(self) -> Steps[None]:
+        """Undo `stop`, and return the steps that create the group if needed. This begins a `with` block."""
         self._stopped = False
         return self._own_member().open()
 

@@ -82,6 +82,10 @@ def describe(state: GroupState, stream: StreamInfo) -> GroupInfo:
 
 
 def _blocked(number: int, position: Position, *, has_holder: bool) -> Blocked | None:
+    """Describe the record at a partition's position if it has used up its attempts; otherwise return None.
+
+    A try that a live member is still making does not count.
+    """
     undecided = position.running and has_holder
     if position.tries - undecided < 1 or position.attempts - undecided < position.limit:
         return None

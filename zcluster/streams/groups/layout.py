@@ -137,6 +137,7 @@ class SlowBatch(msgspec.Struct, frozen=True):
     position: bytes | None
 
     def fence(self, keys: Keys) -> dict[str, bytes | None]:
+        """Return the keys and the values that they must still have for this notice to count."""
         return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
 
 
@@ -277,6 +278,7 @@ class GroupState:
         return batch if batch is not None and self.matches(batch.fence(self.keys)) else None
 
     def matches(self, fence: Mapping[str, bytes | None]) -> bool:
+        """Return whether each key of `fence` had that value when this state was read. None means absent."""
         return all(self.values.get(key) == value for key, value in fence.items())
 
     @cached_property

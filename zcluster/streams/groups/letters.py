@@ -66,6 +66,7 @@ def _list(prefix: str, limit: int | None, kv: Any, seconds: float) -> Any:
 
 
 def _move(kv: Any, backend: StreamBackend, stream: str, parts: dict[str, bytes]) -> Steps[None]:
+    """Append one parked letter to its stream and delete its keys, in one transaction that only one member can win."""
     transaction = kv.transaction()
     last = max(parts)
     transaction.compare(last, parts[last])
@@ -77,6 +78,7 @@ def _move(kv: Any, backend: StreamBackend, stream: str, parts: dict[str, bytes])
 
 
 def _origin_of(key: str) -> Origin:
+    """Return the group that the key of a parked letter names, or UNKNOWN for a key of an earlier release."""
     fields = key.split("/")[-2].split("-", 2)
     if len(fields) < 3:
         return origins.UNKNOWN

@@ -292,6 +292,7 @@ class Member:
         return min(self._candidates(), key=lambda held: held.turn, default=None)
 
     def _candidates(self) -> list[Partition]:
+        """Return the held partitions that have buffered records, and are not in a pause after a failure."""
         now = self._clock()
         return [held for held in self._held.values() if held.pending and held.retry_at <= now]
 
@@ -498,6 +499,7 @@ class Member:
         self._state = state
 
     def _deletion_error(self) -> Steps[Error]:
+        """Return the error for a group that is gone: Compacted if its stream was deleted, and else Conflict."""
         stream = yield from self._backend.info(self._keys.stream, CALL_S)
         if stream.id != self._settings.stream_id:
             return compacted(stream.name, None, stream.first, stream.end, deleted=True)
@@ -598,8 +600,8 @@ class Member:
         """Start a transaction that commits the batch, or with `keeps_open` stores the position before it.
 
         Raises:
-            InvalidInput: The input is invalid.
-            LeaseExpired: The lease has ended.
+            InvalidInput: The batch is committed already, or was given up for the next one or by closing the group.
+            LeaseExpired: The member has lost the batch's partition.
         """
         self._check_outstanding(delivery)
         position = delivery.target
@@ -631,6 +633,7 @@ class Member:
         self._outstanding = delivery
 
     def _check_outstanding(self, delivery: Delivery) -> None:
+        """Raise InvalidInput if a batch is committed or given up, and LeaseExpired if its partition is lost."""
         if delivery.committed:
             raise InvalidInput(
                 f"this batch is already committed, with all its records from offset {delivery.records[0].offset} to "
@@ -879,6 +882,7 @@ class Member:
         return True
 
     def _holds(self, partition: Partition) -> bool:
+        """Return whether this member still holds this very Partition, as far as its memory goes."""
         return self._held.get(partition.number) is partition and not self._is_from_before_restore(partition)
 
     def _is_from_before_restore(self, partition: Partition) -> bool:

@@ -95,7 +95,7 @@ class Origins:
         """Return the runs of the letters that the stream holds, in order.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The key of a run does not hold an Origin.
         """
         stream = self.stream
         starts = sorted(int(name) for key in self.values if (name := key.rpartition("/")[2]).isdecimal())

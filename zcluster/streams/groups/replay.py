@@ -59,8 +59,8 @@ class Replayer:
         Raises:
             Conflict: If the group does not exist.
             InvalidInput: `source` does not exist.
-            NotSupported: The request is not supported here.
-            LimitReached: A limit of the operating system or of the cluster was reached.
+            NotSupported: The streams are in another system than the keys.
+            LimitReached: There is no room for the replay stream or for its letters.
         """
         self._backend.require_transactions()
         state = yield from self._read_group()
@@ -85,6 +85,7 @@ class Replayer:
         return state
 
     def _replay_stream(self, name: str, *, takes_unknown: bool) -> Steps[None]:
+        """Move this group's letters from one stream of dead letters, up to its present end, to the replay stream."""
         wanted = {Origin(self._keys.stream, self._keys.group)}
         if takes_unknown:
             wanted.add(origins.UNKNOWN)

@@ -57,6 +57,7 @@ class ReplayingMember(Member):
         return (yield from super()._turn(deadline))
 
     def _next_delivery(self, deadline: float) -> Steps[Delivery | None]:
+        """Return the next batch. While a replay is pending, replayed and ordinary batches take turns."""
         assert self._state is not None
         if not self._state.replay.is_pending:
             yield from self._dismiss_second(None)
@@ -74,6 +75,7 @@ class ReplayingMember(Member):
         return delivery
 
     def _next_replayed(self) -> Steps[Delivery | None]:
+        """Return a batch of replayed letters if one is ready, without waiting. Create the second member if needed."""
         if self._second is None:
             self._second = _SecondMember(self)
         try:
@@ -88,6 +90,7 @@ class ReplayingMember(Member):
         return delivery
 
     def _end_replay_if_done(self) -> Steps[None]:
+        """Mark the replay as no longer pending in the store, if the group has committed all of its replay stream."""
         state = yield from admin.read_state(self._keys)
         stream = yield from self._backend.info(self._keys.replays.stream, CALL_S)
         if not state.replay.is_pending or not state.replays.belongs_to(stream.id) or state.replays.done < stream.end:

@@ -78,7 +78,7 @@ class Rest:
         """Also wake for changes of these keys after `revision`.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
         """
         self._watches += (_FirstChange(store.new_feed(), prefix, revision, self._bell) for prefix in prefixes)
 
