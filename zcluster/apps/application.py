@@ -35,7 +35,7 @@ class Application:
         jobs: the job runner, once it has started; None if the module has no jobs.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: A service or consumer needs something that the client's systems lack, such as a timeout.
     """
 
     def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
@@ -109,6 +109,7 @@ class Application:
             part.close()
 
     def _on_end_of_run(self, run: Future[None]) -> None:
+        """Stop the application if a part has ended with an error. After the last part, detach it from the client."""
         if run.exception() is not None:
             self.stop(wait=False)
         if all(one.done() for one in self._runs):
@@ -192,8 +193,8 @@ def run(client: Client, module: ModuleType | str, *, skip_delays: bool = False) 
 
     Raises:
         InvalidInput: The module cannot be imported, or a part of it cannot start.
-        Conflict: The request conflicts with the current state.
-        NotSupported: The request is not supported here.
+        Conflict: Two declarations have one name, jobs have no workers, or a running group has other partitions.
+        NotSupported: A job, service or consumer needs something that the client's systems lack, such as a timeout.
     """
     contents = Contents(definition.load_module(module) if isinstance(module, str) else module)
     contents.require_complete()

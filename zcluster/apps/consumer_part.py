@@ -287,6 +287,7 @@ class ConsumerPart(Part):
         self._changed.notify_all()
 
     def close(self) -> None:
+        """End the processes, and try to free the partitions of the members that had to be killed."""
         if self._processes is not None:
             self._processes.close()
             self._processes.wait_closed()

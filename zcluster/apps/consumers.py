@@ -63,8 +63,10 @@ def consumer(
         partitions, attempts, dead_letters, batch_size, ttl, backoff, backoff_max: see `Stream.group`.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: A name or number is not valid, `members` exceeds `partitions`, or the function is a consumer
+            already.
+        WrongType: An option has an unsuitable type, or the decorated object is a generator or not a function of one
+            argument.
     """
     pauses = checked_pause(backoff, "backoff"), checked_pause(backoff_max, "backoff_max")
     options = Options(partitions, attempts, dead_letters, batch_size, ttl, *pauses)

@@ -103,6 +103,7 @@ class MemberLoop:
                 raise
 
     def _pause_after(self, error: Error) -> None:
+        """Report an error of the group, unless it is an outage. Then pause; `leave` ends the pause early."""
         self._errors += 1
         if not is_outage(error):  # `status` reports an outage anyway
             advice = ". From a shell, see `zcluster help streams`" if isinstance(error, Compacted) else ""
@@ -110,6 +111,7 @@ class MemberLoop:
         self._leaving.wait(backoff_s(self._errors))
 
     def _consume(self) -> None:
+        """Open the group, and call the function with each batch and commit that, until the member is to leave."""
         consumer = self._consumer
         self._group = group = self._client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         with group:
@@ -128,6 +130,7 @@ class MemberLoop:
                                 batch.commit()
 
     async def _consume_async(self) -> None:
+        """Like `_consume`, for an `async def`."""
         consumer, client = self._consumer, self._client.aio
         self._group = group = client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         async with group:
@@ -244,6 +247,7 @@ def _send_note(connection: socket.socket, run_id: str, note: Note) -> None:
 
 
 def _leave_on_request(requests: Iterator[object], loop: MemberLoop) -> None:
+    """Wait for the next request, or for the program to hang up, and then let the member leave. Runs on a thread."""
     with suppress(OSError):
         next(requests, None)
     loop.leave()

@@ -26,7 +26,7 @@ class Contents:
     Raises:
         InvalidInput: It declares nothing.
         Conflict: Two declarations have one name.
-        WrongType: A value has the wrong type.
+        WrongType: The module's `__zcluster_jobs__` hook returns something that is not a job function.
     """
 
     def __init__(self, module: ModuleType, only: Mapping[Callable[..., object], Declaration] | None = None) -> None:
@@ -102,7 +102,7 @@ def find_declarations(module: ModuleType) -> dict[Callable[..., object], Declara
     """Return the services and consumers of a module; see `Contents`.
 
     Raises:
-        Conflict: The request conflicts with the current state.
+        Conflict: Two services, or two consumers, have the same name.
     """
     targets: dict[tuple[Kind, str], Any] = {}
     declarations = {}

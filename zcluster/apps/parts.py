@@ -110,7 +110,7 @@ class Declaration(ABC):
         """Return the part that runs the decorated class or function.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The declaration needs something that the systems of the host's client lack.
         """
 
 
