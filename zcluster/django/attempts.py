@@ -46,6 +46,7 @@ STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied, W
 
 
 def run_task(task: Task, spec: JobSpec, args: object, kwargs: object) -> Any:
+    """Call a task as the current job, between its signals. Return its value as JSON would give it back."""
     attempt = Attempt(task, spec, args, kwargs)
     with _own_locale():
         attempt.start()
@@ -128,6 +129,7 @@ class Attempt:
         return value
 
     def succeed(self, value: object) -> None:
+        """Mark the result as successful, and send `task_finished` unless the run waits, is replaced or is stopped."""
         update(self.result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
         self._finish(announce=self._journal.ending is None and not interrupt.requested)
 

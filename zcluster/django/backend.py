@@ -107,6 +107,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         return result_of(self._task_of(info), info)
 
     def _task_of(self, info: JobInfo) -> Task:
+        """Import the task that a job calls. Raise TaskResultDoesNotExist if the job is not known to be a task's."""
         if PATH in info.metadata:
             task = import_string(info.metadata[PATH])
             if isinstance(task, Task):
@@ -135,6 +136,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
 
     @contextmanager
     def _jobs(self) -> Iterator[Jobs]:
+        """Yield the `jobs` of this process's shared client. Drop that client if its cluster is gone or replaced."""
         cluster = self.options.get("CLUSTER")
         key = cluster, os.environ.get(DIRECTORY_VARIABLE), os.environ.get(NAME_VARIABLE)  # tests change these
         client = _clients.get(key) or _clients.setdefault(key, connect(cluster))

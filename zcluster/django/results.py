@@ -107,6 +107,7 @@ def update(result: TaskResult, **fields: object) -> None:
 
 
 def result_of(task: Task, info: JobInfo) -> TaskResult:
+    """Return Django's result for the job of a task, from the job's description."""
     result = new_result(
         as_enqueued(task, info.queue, info.metadata),
         info.id,
