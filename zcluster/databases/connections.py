@@ -53,6 +53,7 @@ def connection_care(*, is_async: bool, suspended: Collection[object] = ()) -> Ab
 
 @contextmanager
 def _caring(is_async: bool, suspended: Collection[object]) -> Iterator[None]:
+    """Tend Django's connections before and after the block, on each thread whose connections the work may use."""
     from asgiref.sync import SyncToAsync
 
     executor = SyncToAsync.single_thread_executor
@@ -75,6 +76,7 @@ def _caring(is_async: bool, suspended: Collection[object]) -> Iterator[None]:
 
 @cache
 def _listen() -> None:
+    """Have Django report each new connection to `_note_opened`. The cache makes this happen once."""
     from django.db.backends.signals import connection_created
 
     connection_created.connect(_note_opened)
@@ -86,7 +88,10 @@ def _note_opened(connection: Any, **details: object) -> None:
 
 
 def _drop_closed_connections() -> None:
-    """Let threads that no work begins or ends on connect again. Their connections can be of no further use."""
+    """Close the connections of any thread that have failed and that their driver has closed.
+
+    Their threads then connect again, even those on which no work begins or ends.
+    """
     with _opened_lock:
         opened = list(_opened)
     for connection in opened:
@@ -110,6 +115,10 @@ def _end(has_suspended: bool) -> None:
 
 
 def _tend_connections(has_suspended: bool) -> None:
+    """Close this thread's broken connections. With no other work in progress, also close the expired ones.
+
+    In that case a transaction that was left open is rolled back, too.
+    """
     from django.db import connections
 
     for connection in connections.all(initialized_only=True):
@@ -128,6 +137,7 @@ def _tend_connections(has_suspended: bool) -> None:
 
 
 def _close_if_broken(connection: Any) -> None:
+    """Close a connection if an error has left it unusable, unless it is inside `atomic`."""
     if connection.connection is None or connection.in_atomic_block:
         return
     connection.health_check_done = False  # with CONN_HEALTH_CHECKS, the next query checks it first

@@ -20,6 +20,8 @@ _aborted: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
 class DjangoWrite(Write):
+    """The writes of one transaction or savepoint of Django. Creating it registers its callback of `on_commit`."""
+
     def __init__(self, connection: Any) -> None:
         super().__init__()
         self._connection = connection
@@ -30,6 +32,7 @@ class DjangoWrite(Write):
         self._callbacks.insert(0, self._entry)  # Django skips the callbacks behind one that raises
 
     def note_commit(self) -> None:
+        """Count the write as committed, unless an error has aborted the transaction, whose COMMIT then rolls back."""
         if self._connection not in _aborted:
             super().note_commit()
 
@@ -49,11 +52,13 @@ def listen() -> None:
 
 
 def _watch(connection: Any, **details: object) -> None:
+    """Have a connection pass each statement through `_execute`. This also receives `connection_created`."""
     if _execute not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _execute)  # a block of `execute_wrapper` removes the last one
 
 
 def _execute(execute: Callable[..., object], sql: object, params: object, many: bool, context: Any) -> object:
+    """Run a statement for Django, note whether it aborts the transaction, and record it in the running block."""
     try:
         result = execute(sql, params, many, context)
     except Exception as error:
@@ -68,6 +73,7 @@ def _execute(execute: Callable[..., object], sql: object, params: object, many: 
 
 
 def _record(block: Block, connection: Any, statement: object) -> None:
+    """Add a write to the block for a statement that may have written in a transaction, unless its last covers it."""
     if connection.autocommit and not connection.in_atomic_block:
         return
     last = block.last_write()

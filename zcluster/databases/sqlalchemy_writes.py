@@ -49,6 +49,8 @@ def _add_listeners() -> None:
 
 # -- statements -------------------------------------------------------------------------------------------------------
 class ConnectionWrite(Write):
+    """Consecutive writes in a connection's transaction. `is_undone`: a rollback to a savepoint has undone them."""
+
     def __init__(self, transaction: Any) -> None:
         super().__init__()
         self.transaction = weakref.ref(transaction)
@@ -80,6 +82,7 @@ class History:
 
 
 def _after_statement(connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool) -> None:
+    """Note a savepoint or a rollback to one in the connection's history, or record the statement in the block."""
     transaction = connection.get_transaction()
     if transaction is None:
         return
@@ -101,6 +104,7 @@ def _after_statement(connection: Any, cursor: Any, statement: str, parameters: A
 
 
 def _after_error(context: Any) -> None:
+    """Mark a connection's history as aborted, if PostgreSQL will roll its transaction back after this error."""
     connection = context.connection
     if connection is None or connection.invalidated or connection.closed:
         return
@@ -109,6 +113,7 @@ def _after_error(context: Any) -> None:
 
 
 def _record(block: Block, connection: Any, history: History | None, statement: str) -> None:
+    """Add a write to the block for a statement that may have written in a transaction, unless its last covers it."""
     if history is not None and history.entries and history.entries[-1] is block.last_write():
         return
     if _commits_each_statement(connection) or not may_write(statement):
@@ -117,6 +122,7 @@ def _record(block: Block, connection: Any, history: History | None, statement: s
 
 
 def _add_write(connection: Any) -> ConnectionWrite:
+    """Return a new write in the history of a connection's transaction, and make sure that its commit is seen."""
     _watch_commits(connection.dialect)
     write = ConnectionWrite(connection.get_transaction())
     _history_of(connection).entries.append(write)
@@ -124,6 +130,7 @@ def _add_write(connection: Any) -> ConnectionWrite:
 
 
 def _history_of(connection: Any) -> History:
+    """Return the history of a connection's present transaction, starting a new one if needed."""
     history: History | None = connection.info.get(_KEY)
     if history is None or history.transaction() is not connection.get_transaction():
         history = connection.info[_KEY] = History(connection.get_transaction())
@@ -144,6 +151,7 @@ def _watch_commits(dialect: Any) -> None:
 
 
 def _commit(method: Callable[..., None], connection: Any, *args: Any, **kwargs: Any) -> None:
+    """Call the dialect's own method that commits. Then mark the open writes as committed, unless they were aborted."""
     method(connection, *args, **kwargs)
     info = getattr(connection, "info", None)
     if not isinstance(info, dict) or _KEY not in info:  # the driver's own connection has no such dictionary
@@ -156,6 +164,8 @@ def _commit(method: Callable[..., None], connection: Any, *args: Any, **kwargs: 
 
 # -- changes that wait for a flush ------------------------------------------------------------------------------------
 class SessionWrite(Write):
+    """Changes that a session had not flushed when a block ended. `transactions` are those that can undo them."""
+
     def __init__(self, session: Any) -> None:
         super().__init__()
         self.is_undone = False
@@ -186,6 +196,7 @@ class SessionWrite(Write):
 
 
 def _note_session(session: Any, *details: object) -> None:
+    """Note that the current job uses a session, and from which block."""
     sessions = _sessions.get(None)
     if sessions is not None:
         sessions[session] = running_block()
@@ -207,6 +218,7 @@ def unflushed(block: Block) -> Unflushed:
 
 
 def _changes_of(session: Any) -> dict[tuple[int, str], list[object]]:
+    """Return a session's deleted objects, and all attribute values of its new and changed ones; see `Unflushed`."""
     changes: dict[tuple[int, str], list[object]] = {(id(each), "deleted"): [each] for each in session.deleted}
     for instance in (*session.new, *session.dirty):
         for name, value in vars(instance).items():
@@ -231,6 +243,7 @@ def _are_identical(values: list[object], others: list[object]) -> bool:
 
 
 def _after_session_commit(session: Any) -> None:
+    """Pass a session's commit on to its open writes. Each counts once the transactions that it joined commit."""
     if session.in_nested_transaction():  # only a savepoint was released
         return
     histories = session.info.pop(_HISTORIES_KEY, ())
@@ -243,6 +256,7 @@ def _after_session_commit(session: Any) -> None:
 
 
 def _after_session_rollback(session: Any, transaction: Any) -> None:
+    """Mark the session's writes that were made inside the rolled-back transaction or savepoint as undone."""
     while transaction.parent is not None and not transaction.nested:  # a failed flush undoes what surrounds it
         transaction = transaction.parent
     for write in session.info.get(_KEY, ()):

@@ -30,6 +30,10 @@ def may_write(statement: object) -> bool:
 
 
 def _part_may_write(statement: str) -> bool:
+    """Do `may_write` for a single statement in lower case, without comments and texts.
+
+    A SELECT with parentheses but without a table counts as a write, because it may call a function that writes.
+    """
     match = _FIRST_WORD.match(statement)
     assert match is not None
     verb = match[1]
