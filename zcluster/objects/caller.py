@@ -46,6 +46,7 @@ class Caller:
         self._reset()
 
     def _reset(self) -> None:
+        """Start without a copy and without calls: at creation, and again in a forked child."""
         self._lock = threading.RLock()
         self._fold: Fold | None = None
         self._ids = itertools.count(random_number() >> 1)
@@ -70,7 +71,9 @@ class Caller:
         return self._head.stream_id
 
     def _copy(self) -> Fold:
-        """Needs the lock.
+        """Return this program's copy of the object, loading it if there is none. Needs the lock.
+
+        If the copy has stopped at a Repair record, this finishes that repair and loads a new one.
 
         Raises:
             Conflict: If this program's class is outdated.
@@ -183,6 +186,7 @@ class Caller:
 
     # -- catching up --------------------------------------------------------------------------------------------------
     def catch_up(self) -> None:
+        """Apply to the copy every call that ended before now."""
         self._when_current(lambda fold: None)
 
     def _when_current(self, work: Callable[[Fold], T]) -> T:
@@ -233,6 +237,7 @@ class Caller:
         return False
 
     def _withdraw(self, place: Place) -> bool:
+        """Try to drop this program's own call, which a shortage has ended. Return whether it has no effect now."""
         try:
             return rebuilding.withdraw(self.storage, self.definition, self.open(), place.offset)
         except Error as error:
@@ -279,6 +284,7 @@ class Caller:
             pass
 
     def _current_head(self) -> Head:
+        """Read the description of the current snapshot from the store. Raise Conflict if the object was deleted."""
         head = self.storage.head()
         if head is None or head.stream_id != self.open():
             raise self.storage.deleted()
@@ -290,7 +296,7 @@ class Caller:
         A snapshot outlives its calls, so a second replay must confirm it.
 
         Raises:
-            Diverged: The copies of the replicated object differ, or would differ.
+            Diverged: The second replay gives another state than this copy has.
         """
         with self._lock:
             fold = self._copy()

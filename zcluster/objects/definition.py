@@ -86,7 +86,7 @@ class Definition:
         """Make the initial state.
 
         Raises:
-            WrongType: A value has the wrong type.
+            WrongType: The class cannot be called without arguments.
             Exception: Whatever the class's `__init__` raises.
         """
         try:

@@ -215,6 +215,7 @@ class Fold:
 
     # -- checksums ----------------------------------------------------------------------------------------------------
     def _digest(self, walk: Walk) -> Digest:
+        """Return the digest of the state. An upgrade's replay overrides this to leave out new attributes."""
         return walk.digest(self.state)
 
     def _check(self) -> None:
@@ -244,6 +245,7 @@ class Fold:
             self.unpublished = None
 
     def diverged(self, offset: int, methods: list[str]) -> Diverged:
+        """Return the error for copies that differ at `offset`. `methods` are the ones that may be to blame."""
         cls = self.definition.name
         suspects = " or ".join(f"{cls}.{method}" for method in methods) or f"a method of {cls}"
         return Diverged(
@@ -255,6 +257,7 @@ class Fold:
 
     # -- calls that do not go through the stream ----------------------------------------------------------------------
     def needs_rehearsal(self, method: str) -> bool:
+        """Return whether a method has yet to pass `rehearse`, and the state is small enough for that."""
         return method not in self._examined and self._weight <= TRIAL_WEIGHT
 
     def rehearse(self, method: str, arguments: bytes) -> None:

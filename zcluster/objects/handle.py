@@ -120,6 +120,7 @@ class _Handle:
 
 
 def _attribute(name: str, state: object) -> Any:
+    """Return an attribute of the state. Refuse a bound method, since calling it would change only a copy."""
     value = getattr(state, name)
     owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
     if owner is not None and not isinstance(owner, type | ModuleType):
@@ -131,6 +132,7 @@ def _attribute(name: str, state: object) -> Any:
 
 
 def _new_handle(token: int, client: StreamClient, name: str, cls: type, timeout: float) -> _Handle:
+    """Make a handle, of a new type that forwards the methods of `cls`. This does not contact the cluster."""
     definition = Definition(cls)
     methods = {method: _forwarder(cls, method, only_reads) for method, only_reads in definition.methods.items()}
     namespace = {**methods, "__doc__": cls.__doc__, "__hash__": object.__hash__}
@@ -140,6 +142,8 @@ def _new_handle(token: int, client: StreamClient, name: str, cls: type, timeout:
 
 
 def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
+    """Return the handle's method that makes a call of `method` as a read or as a write."""
+
     def read(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
         look = methodcaller(method, *args, **kwargs)
         return interrupts.watched(handle._caller.read, method, look, (*args, *kwargs.values()))
@@ -152,6 +156,7 @@ def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
 
 
 def _unpickle(token: int, client: StreamClient, name: str, cls: type, timeout: float) -> _Handle:
+    """Return the handle that this process has unpickled for the same token, or else a new one."""
     handle = _unpickled.pop((token, cls), None)
     if handle is None or getattr(handle._caller.storage.client, "closed", False):
         handle = _new_handle(token, client, name, cls, timeout)

@@ -105,6 +105,7 @@ def _is_shortage(error: BaseException) -> bool:
 
 
 def _is_from_outside(error: BaseException) -> bool:
+    """Return whether an exception seems to come from a signal handler, a trace function or another thread."""
     entries = _entries(error)
     if any(_is_hook(inner.tb_frame, outer.tb_frame) for outer, inner in pairwise(entries)):
         return True
@@ -143,6 +144,7 @@ def _is_from_raise_statement(entries: list[TracebackType]) -> bool:
 
 
 def _uses_exit(frame: FrameType) -> bool:
+    """Return whether a frame's code refers to `exit` or `sys.exit`, and so may have raised SystemExit itself."""
     names = frame.f_code.co_names
     values = [*map(frame.f_globals.get, names), *frame.f_locals.values()]
     return "exit" in names or any(value is sys.exit for value in values)

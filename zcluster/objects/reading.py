@@ -29,6 +29,7 @@ OUTLINE_ITEMS_MAX: Final = 16
 
 
 def changed_by_read(definition: Definition, names: Sequence[str]) -> Diverged:
+    """Return the error for a state that one of these reads has changed."""
     return Diverged(
         f"{' or '.join(f'{definition.name}.{name}' for name in names)} counts as a read but changed the state, so the "
         "change was discarded. Do that in a method without @reads; a lookup in a defaultdict and a cached_property are "
@@ -66,7 +67,7 @@ class Spare:
         return self._behind_weight <= self._weight
 
     def catch_up(self) -> bool:
-        """Return False if a call has ended differently than in the copy."""
+        """Apply the calls that `follow` has noted. Return False if one ends differently than in the copy."""
         behind, self._behind, self._behind_weight = self._behind, [], 0
         return all(
             type(run_method(self.state, call.method, *values.load(call.arguments)).error) is error_type
@@ -97,6 +98,7 @@ class Spare:
         return result
 
     def _changed(self, name: str, is_suspect: bool) -> Diverged:
+        """Return the error for a changed state. It names this read, or all unchecked ones if any may be the cause."""
         if is_suspect or self._unchecked == [name]:
             return changed_by_read(self._definition, [name])
         error = changed_by_read(self._definition, sorted(set(self._unchecked)))

@@ -53,6 +53,7 @@ class _History:
         return {offset: entry for offset, entry in self.entries.items() if isinstance(entry, Repair)}
 
     def before(self, end: int) -> Sequence[Record]:
+        """Return the records behind the snapshot whose offsets are below `end`."""
         return self.records[: end - self.head.progress.offset]
 
     def replay(self, records: Sequence[Record], skip: set[int], droppable_from: int | None = None) -> Fold:

@@ -163,6 +163,7 @@ class Storage:
             raise self.deleted()
 
     def dump(self, state: object) -> bytes:
+        """Pickle a state for a snapshot, and check that it would load unchanged. This stores nothing."""
         return dump_state(state, f"the state of object {self.name!r}")
 
     def load(self) -> Snapshot | None:

@@ -51,6 +51,7 @@ def load(storage: Storage, definition: Definition, stream_id: int | None) -> tup
 
 
 def outdated(name: str, definition: Definition, version: int) -> Conflict:
+    """Return the error for a program whose class is older than the object's `version`."""
     return Conflict(
         f"object {name!r} has moved on to version {version}, and this program's {definition.name} has version "
         f"{definition.version}; run the newer code"
@@ -58,6 +59,7 @@ def outdated(name: str, definition: Definition, version: int) -> Conflict:
 
 
 def check_same_class(name: str, definition: Definition, head: Head) -> None:
+    """Raise Conflict unless a new instance has the attribute names that the snapshot's head lists."""
     if (own := new_attributes(definition)) != head.attributes:
         raise Conflict(
             f"object {name!r} was made by {head.class_name} with the attributes {head.attributes}, but "
@@ -66,6 +68,7 @@ def check_same_class(name: str, definition: Definition, head: Head) -> None:
 
 
 def state_of(name: str, definition: Definition, snapshot: Snapshot) -> Any:
+    """Unpickle a snapshot's state as an instance of the definition's class."""
     try:
         return values.load(snapshot.state, definition.cls)
     except Exception as error:
@@ -113,6 +116,10 @@ class _ReplayWithNewClass(Fold):
 
 
 def _old_copy(name: str, definition: Definition, snapshot: Snapshot) -> Fold:
+    """Load an older version's snapshot, with a class that can replay that version's calls.
+
+    That is the matching `previous_class`, else a base class of that name and version, else the new class itself.
+    """
     head = snapshot.head
     if (old := definition.declared_previous(head.version)) is not None:
         return TrustedReplay(name, old, head.version, state_of(name, old, snapshot), head.progress)
