@@ -121,6 +121,7 @@ class RecordingBackend(_Recorder, Backend):
 
     @staticmethod
     def _record(entries: list[Entry], call: Callable[[], list[Any]]) -> list[Any]:
+        """Make a call, and end each entry with its answer, or all with the call's exception."""
         __tracebackhide__ = True
         try:
             answers = call()
@@ -159,7 +160,11 @@ class AsyncRecordingBackend(_Recorder, AsyncBackend):
 
     @staticmethod
     def _record(entries: list[Entry], call: Callable[[], Awaitable[Any]], *, many: bool = False) -> asyncio.Future[Any]:
-        """A future runs its callbacks in order, so the outcome is recorded before the caller resumes."""
+        """Start a call, and return a future that ends the entries with its answers or its exception.
+
+        A future runs its callbacks in order, so the outcome is recorded before the caller resumes. With `many`, the
+        result is a list with one answer for each entry.
+        """
 
         def ended(future: asyncio.Future[Any]) -> None:
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
@@ -198,6 +203,7 @@ class RecordedAsyncWatch(AsyncWatch):
 
 
 def _record_change(begin: Callable[..., Entry], change: Change) -> Change:
+    """Record a change that a watch has reported as a finished WATCHED operation, and return the change."""
     begin((WATCHED, change.key)).end([change.revision, change.value])
     return change
 

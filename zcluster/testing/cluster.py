@@ -71,6 +71,7 @@ class ClusterUnderTest(LocalCluster):
         self._clients.clear()
 
     def close(self) -> None:
+        """Close the clients, end the cluster, and delete the recorded histories. Does nothing in a forked child."""
         if os.getpid() != self._creator_pid or self.closed:
             return
         self.close_clients()

@@ -30,6 +30,7 @@ class ConsumersUnderTest:
         return [self._wait_idle(part) for part in self._parts]
 
     def _wait_idle(self, part: ConsumerPart) -> int:
+        """Wait until a consumer has no lag, or lags only in blocked partitions. Return the end of its stream."""
         __tracebackhide__ = True
         while True:
             end, group = self._client.stream(part.consumer.stream).info().end, self._group(part)

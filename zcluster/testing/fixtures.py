@@ -31,6 +31,7 @@ def settings_of(item: pytest.Item) -> dict[str, Any]:
 
 
 def start(settings: dict[str, Any]) -> ClusterUnderTest:
+    """Start a cluster with these settings, or fail the test."""
     try:
         return ClusterUnderTest(**settings)
     except Error as error:
@@ -74,6 +75,7 @@ class SharedCluster:
 
     @contextmanager
     def lent_to(self, item: pytest.Item) -> Iterator[ClusterUnderTest]:
+        """Provide the cluster for one test, starting it if needed. Afterwards reset it, or close it if that fails."""
         settings = settings_of(item)
         if self._cluster is None or self._cluster.closed or settings != self._settings:
             self.close()

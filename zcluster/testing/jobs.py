@@ -124,6 +124,7 @@ class JobsUnderTest:
         return jobs
 
     def _wait_idle(self, timeout: float) -> list[JobInfo]:
+        """Wait up to `timeout` seconds for each job runner to be idle, and return the descriptions of all jobs."""
         __tracebackhide__ = True
         if not all(runner.wait_idle(timeout) for runner in self._runners):
             raise AssertionError(f"jobs are still running after {timeout:g} s:\n{self.report()}")

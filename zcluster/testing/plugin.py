@@ -43,6 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _needs_isolation(item: pytest.Item, *, has_cluster: bool = False) -> bool:
+    """Return whether a test must be kept from older clusters: it uses a fixture, and has no ALLOW_MARKER."""
     has_cluster = has_cluster or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
     return has_cluster and item.get_closest_marker(ALLOW_MARKER) is None
 
@@ -56,6 +57,7 @@ def _isolation(item: pytest.Item, *, has_cluster: bool = False) -> AbstractConte
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
+    """Warn if importing the tests has opened one of the developer's own clusters."""
     if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, session.items)):
         from zcluster.testing.isolation import warn_of_imports
 

@@ -200,6 +200,7 @@ class _File:
             self._descriptor = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def begin(self, client: int, op: Op, stale_ms: int, now: int) -> Entry:
+        """Write the record of an operation's start. Return an entry that writes the second record when it ends."""
         number = next(self._numbers)
         self._write([number, client, now, op, stale_ms])
         return Entry(client, op, stale_ms, now, lambda e: self._write([number, e.returned_ns, e.status, e.answer]))
@@ -342,6 +343,7 @@ _NO_RECORDER: Final = Recorder()
 
 
 def _operation(entry: Entry, asked: Operation, answer: Answer, begin_ns: int) -> Operation:
+    """Return a request of the history with the entry's client, status and end, and with this answer and start."""
     call = Call(_NO_RECORDER, replace(asked, client=entry.client), begin_ns)
     return call.operation(entry.returned_ns, entry.status, answer)
 
@@ -394,6 +396,7 @@ def _transaction(entry: Entry, known: Sequence[str]) -> tuple[Operation, Answer]
 
 
 def _branch_ops(transaction: Op) -> list[Op]:
+    """Return the operations of both branches of a transaction, whichever was taken."""
     _, then, otherwise = wire.decode(transaction[1])
     return [*then, *otherwise]
 

@@ -181,6 +181,7 @@ class _Row:
 
 
 def _rows(entries: Sequence[Entry]) -> list[_Row]:
+    """Turn entries into rows, merging a client's consecutive identical ones. Leave out those without a description."""
     rows: list[_Row] = []
     latest: dict[int, _Row] = {}  # of each client
     for entry in entries:
