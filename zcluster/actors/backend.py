@@ -66,6 +66,7 @@ class ActorFuture(TaskFuture[T]):
         return await anext(self._items())
 
     def _items(self) -> Items[Any]:
+        """Wait for the call, and return the iterator of its generator. Raise WrongType for any other result."""
         try:
             result = self.result()
         except (StopIteration, StopAsyncIteration) as error:  # it would pass for the end of the items
@@ -83,6 +84,8 @@ class ActorFuture(TaskFuture[T]):
         self._stop_items(Items.close)
 
     def _stop_items(self, stop: Callable[[Items[Any]], None]) -> None:
+        """Cancel the call if it has not started. If it returns a generator, apply `stop` to that iterator."""
+
         def on_done(future: Any) -> None:
             if isinstance(future._result, Items):  # `result` would count as a look at the call's exception
                 stop(future._result)
@@ -154,7 +157,7 @@ class ActorRef(Protocol):
         """Call a method after this process's earlier calls.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: An argument cannot be pickled.
         """
 
 
@@ -167,9 +170,9 @@ class ActorBackend(Protocol):
         """Start an actor, or return the one that has `options.name`. Need not wait for the constructor.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Conflict: The request conflicts with the current state.
-            Unpicklable: A value cannot be pickled or unpickled.
+            InvalidInput: The name is too long or not valid Unicode, or the class of a named actor cannot be imported.
+            Conflict: An actor of another class has the name, or the cluster has no workers.
+            Unpicklable: The class or an argument cannot be pickled.
             NotSupported: The request is not supported here.
         """
 

@@ -24,7 +24,7 @@ class Actors:
         self._options = options
 
     def create(self, cls: Callable[..., T], /, *args: Any, **kwargs: Any) -> ActorHandle[T]:
-        """Do what `Client.actor` does."""
+        """Check the class and the options, start an actor, and return its handle; see `Client.actor`."""
         if not isinstance(cls, type):
             raise WrongType(f"an actor is made from a class, as in client.actor(Model, ...), not from {cls!r:.100}")
         _check_options(self._options)
@@ -87,7 +87,7 @@ class AsyncActors:
         self._actors = Actors(backend, options)
 
     async def create(self, cls: Callable[..., T], /, *args: Any, **kwargs: Any) -> ActorHandle[T]:
-        """Do what `Client.actor` does."""
+        """Like `Actors.create`."""
         return await _in_thread(lambda: self._actors.create(cls, *args, **kwargs))
 
     async def get(self, name: str) -> ActorHandle[Any]:
@@ -113,7 +113,7 @@ def _check_options(options: Options) -> None:
     """Refuse the task options that have no meaning for an actor.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: `timeout`, `priority` or `backoff` is set.
     """
     for name, value, reason in (
         ("timeout", options.timeout_ns, "stopping a method would end the actor; use result(timeout=...)"),

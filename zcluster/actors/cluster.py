@@ -55,7 +55,7 @@ class ClusterRef:
         """Return `spec`, and read it if necessary.
 
         Raises:
-            ActorDied: The actor has ended, or its process died.
+            ActorDied: The actor's cluster no longer exists.
         """
         if self.spec is None:
             try:
@@ -65,6 +65,7 @@ class ClusterRef:
         return self.spec
 
     def __reduce__(self) -> tuple[Callable[..., ClusterRef], tuple[Any, ...]]:
+        """Pickle the reference. An owned actor then no longer ends when its handle is dropped."""
         if self.ownership is not None:
             self.ownership.share()
         return ClusterRef, (self.directory, self.id, self.name, self.class_name, self.methods, self._retries)

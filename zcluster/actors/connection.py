@@ -171,7 +171,7 @@ class Addresses(NamedTuple):
         """Return non-blocking listeners: at `own`, and at `file` if that is possible.
 
         Raises:
-            OSError: A system call failed.
+            OSError: Listening at `own` has failed.
         """
         listeners = [opened.enter_context(peers.listen(self.own, stream=True))]
         with suppress(OSError):  # the path is too long, for example
@@ -255,6 +255,7 @@ class Connection:
             self._read()
 
     def _write(self) -> None:
+        """Send as much of `unsent` as the socket accepts. Once it is empty, stop watching for room."""
         unsent = self.unsent
         try:
             while unsent:
@@ -298,6 +299,7 @@ class Connection:
         self._on_closed()
 
     def _mark_filled(self, count: int) -> None:
+        """Note that `count` more bytes of the first incomplete buffer have arrived."""
         rest = self._unfilled.popleft()[count:]
         if rest:
             self._unfilled.appendleft(rest)

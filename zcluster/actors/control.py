@@ -58,7 +58,7 @@ def locate(spec: ClusterSpec, actor_id: str, after: int = 0, timeout_s: float | 
 
     Raises:
         ActorDied: The actor has ended, or its process died.
-        Timeout: The time limit has passed.
+        Timeout: No such incarnation takes calls within `timeout_s`.
     """
     record = _wait(spec, actor_id, lambda now: not now.alive or _serves_after(now, after), timeout_s)
     if record is None or not record.alive:
@@ -87,6 +87,7 @@ def explain_death(spec: ClusterSpec, actor_id: str, incarnation: int) -> ActorDi
 
 
 def _death(spec: ClusterSpec, actor_id: str, record: ActorRecord | None) -> ActorDied:
+    """Return the error that says why an actor is dead, or why it has no record."""
     if record is None and (kept := KeptActors(spec.path).read(actor_id)) is not None:
         return ActorDied(
             f"{kept.record.label} has stopped with its cluster, and comes back with it. {why_silent(spec)}"
@@ -133,8 +134,8 @@ def register(spec: ClusterSpec, record: ActorRecord) -> ActorRecord:
 
     Raises:
         NotRunning: The cluster does not exist or is not running.
-        Timeout: The time limit has passed.
-        Conflict: The request conflicts with the current state.
+        Timeout: No record has appeared within ROUTER_S.
+        Conflict: The router is of a release without actors.
     """
     for answer in _ask_repeatedly(spec, [queries.CreateActor(record)], ROUTER_S):
         for _ in _polls(ASK_S):
@@ -151,7 +152,7 @@ def end(spec: ClusterSpec, actor_id: str, cause: str = "it was ended", wait: boo
 
     Raises:
         NotRunning: The cluster does not exist or is not running.
-        Timeout: The time limit has passed.
+        Timeout: The router has not recorded the end within ROUTER_S.
     """
     return bool(end_all(spec, [actor_id], cause, wait))
 

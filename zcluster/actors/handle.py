@@ -69,6 +69,7 @@ class ActorHandle(Generic[T_co]):
         self.__actor__ = actor
 
     def __getattr__(self, name: str) -> Callable[..., ActorFuture[Any]]:
+        """Return a callable that calls the actor's method of this name. The lookup itself sends nothing."""
         if name.startswith("__"):
             raise AttributeError(f"an actor's handle has no attribute {name!r}")
         actor = self.__actor__

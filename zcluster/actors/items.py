@@ -87,7 +87,7 @@ class Inbox:
         _call_once(self.on_arrival)
 
     def close_with(self, error: BaseException) -> None:
-        """Do `close`, and leave an error for the next read."""
+        """Close the inbox, and leave an error for the next read. Do nothing if it is closed already."""
         if not self.is_closed:
             self.close()
             self._entries.append(error)
@@ -147,6 +147,7 @@ class Items(Generic[T]):
         return self
 
     def _put_back(self, item: T) -> None:
+        """Keep an item for the next read, because a signal handler raised before `__next__` could return it."""
         self._unseen.append(item)
 
     @shielded_with_undo(_put_back)

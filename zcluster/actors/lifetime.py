@@ -103,13 +103,13 @@ def create(
     Waits for the futures among the arguments, and raises their exceptions. Does not wait for the construction.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
-        Unpicklable: A value cannot be pickled or unpickled.
-        Conflict: The request conflicts with the current state.
-        StorageError: Stored data cannot be read or written.
+        InvalidInput: `check_class` refuses the name or the class, or an asyncio future among the arguments is not done.
+        WrongType: `cls` is not a class.
+        Unpicklable: The class or an argument cannot be pickled.
+        Conflict: The cluster has no workers, or an actor of another class has the name.
+        StorageError: The recipe cannot be written.
         NotRunning: The cluster does not exist or is not running.
-        Timeout: The time limit has passed.
+        Timeout: The router has not registered the actor in time.
         Closed: The object, or its client, has been closed.
     """
     check_class(cls, options.name)
@@ -117,7 +117,7 @@ def create(
 
 
 def launch(backend: ClusterTaskBackend, cls: type, entry: Entry, options: Options, methods: Iterable[str]) -> Created:
-    """Do `create` with any task that serves an instance of `cls`."""
+    """Create an actor as `create` does, but with `entry` as the task that serves an instance of `cls`."""
     link = backend.open()
     spec = link.spec
     if not load_spec(spec.directory).settings.workers:
@@ -159,8 +159,8 @@ def check_class(cls: type, name: str) -> None:
     """Check that `cls` can be an actor with this name, or with none.
 
     Raises:
-        WrongType: A value has the wrong type.
-        InvalidInput: The input is invalid.
+        WrongType: `cls` is not a class.
+        InvalidInput: The name is too long or not valid Unicode, or the class of a named actor cannot be imported.
     """
     if not isinstance(cls, type):
         raise WrongType(f"an actor is made from a class, not from a {type(cls).__name__}: client.actor(Class, *args)")
@@ -177,6 +177,7 @@ def check_class(cls: type, name: str) -> None:
 
 
 def _make_recipe(actor_id: str, cls: type, entry: Entry, options: Options, client: int) -> Recipe:
+    """Pickle the task of the actor's process. Waits for the futures among the arguments."""
     program, args, kwargs = entry.program, entry.args, entry.kwargs
     for_worker = tuple((name, value) for name, value in options.extra if name == GRACE)
     prepared = program.prepare(entry.function, Options(output=options.output, extra=for_worker))
@@ -202,6 +203,7 @@ def _result_of(future: Any) -> Any:
 
 
 def _register(spec: ClusterSpec, wanted: ActorRecord, recipe: Recipe) -> ActorRecord:
+    """Write the recipe, and register the actor. Return its record, or that of the living actor that has its name."""
     files = ActorFiles(spec.path)
     if any(len(buffer) >= 1 << 32 for buffer in recipe.buffers or ()):
         raise TooLarge("an argument of the actor has 4 GiB or more; let the constructor load it from a file")
@@ -251,7 +253,7 @@ def _end_at_exit() -> None:
 
 
 def _share_all() -> None:
-    """A forked child has copies of all handles."""
+    """Before a fork, mark all owned actors as shared, because the child gets copies of their handles."""
     for ownership in list(_ownerships):
         ownership.share()
 

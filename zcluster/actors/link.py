@@ -97,12 +97,13 @@ class Link:
         waits.wait_for(self, self.channel, self.has_room)
 
     def raise_limits(self, cycle: str) -> None:
-        """End a cycle in which a caller waits only for room."""
+        """Double this link's limits. The monitor calls this to end a cycle in which a caller waits only for room."""
         self._scale *= 2
         self.channel.kick(recheck=True)
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def add(self, call: CallFuture[Any]) -> None:
+        """Queue a call, and send those that are ready. Generators whose iterators were dropped are closed first."""
         if items.dropped:
             items.close_dropped()
         call.link = self
@@ -111,6 +112,7 @@ class Link:
         self._send_ready()
 
     def _send_ready(self) -> None:
+        """Send the unsent calls in order, connecting if necessary. Stop at the first that waits for its inputs."""
         unsent = self.unsent
         while unsent:
             call = next(iter(unsent.values()))
@@ -143,6 +145,7 @@ class Link:
         self.channel.kick(recheck=True)
 
     def cancel(self, call: CallFuture[Any], running: bool) -> None:
+        """Cancel an unsent call at once, or ask the actor to cancel a sent one. Does not wait for the answer."""
         if call.number in self.unsent and not call.has_started:
             self._release(call)
             call.settle_cancelled()
@@ -215,6 +218,7 @@ class Link:
 
     # -- finding the actor's process ----------------------------------------------------------------------------------
     def _connect_or_search(self) -> None:
+        """Connect at once if a new incarnation is running. Otherwise start a thread that waits for one."""
         with suppress(Error, OSError):  # the search meets the same error, and fails the calls with it
             self._connect(control.locate(self._spec, self.actor_id, self._incarnation, timeout_s=0))
         if self._connection is None:
@@ -224,7 +228,7 @@ class Link:
         """Connect to an incarnation, unless it has died.
 
         Raises:
-            LimitReached: A limit of the operating system or of the cluster was reached.
+            LimitReached: The connection fails for another reason than a refusal, such as a lack of descriptors.
         """
         try:
             peer = Addresses(record.address, self._socket_file(record)).connect()
@@ -244,7 +248,7 @@ class Link:
         """Fail if the incarnation that has refused a connection still runs, with no socket file.
 
         Raises:
-            Conflict: The request conflicts with the current state.
+            Conflict: This user or network namespace cannot reach the actor.
         """
         record = ActorFiles(self._spec.path).read(self.actor_id)
         if record is None or (record.state, record.incarnation) != (RUNNING, self._incarnation):
@@ -264,6 +268,7 @@ class Link:
             self._fail_all(LimitReached(f"cannot reach the actor: {error}"))
 
     def _on_closed(self) -> None:
+        """Handle a broken connection: queue the calls with retries again, and leave the others to `_search`."""
         self._connection = None
         for call in reversed([call for call in self.sent.values() if call.retries]):
             call.retries -= 1

@@ -65,7 +65,7 @@ class WaitFiles:
         """Replace this process's waits.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The file cannot be written.
         """
         published = Published(self._ticks, waits, nodes)
         if published != self._published:
@@ -118,6 +118,7 @@ class Monitor:
         self._woken.set()
 
     def _sleep_while_idle(self) -> None:
+        """If the actor or runner is idle, withdraw its published waits and block until it gets work."""
         with self._lock:
             self._woken.clear()
             if self.server is not None:
@@ -147,6 +148,7 @@ class Monitor:
                     return
 
     def _check(self) -> None:
+        """Publish this process's lasting waits, or withdraw them if there are none, and end the cycles that it can."""
         survey = self._survey()
         if survey is None:
             self._files.withdraw()
@@ -173,6 +175,7 @@ class Monitor:
         return survey
 
     def _end_cycles(self, survey: Survey) -> None:
+        """Find the cycles in the waits of all processes, and end those whose victim belongs to this process."""
         files = list(self._files.read_all())
         graph = cycles.stuck_graph(wait for published in files for wait in published.waits)
         nodes = {key: node for published in files for key, node in published.nodes.items()}

@@ -91,6 +91,7 @@ def _set_function(function: types.FunctionType, state: tuple[dict[str, Any], dic
 
 
 def _set_class_if_new(cls: type, state: Any) -> None:
+    """Fill an unpickled class with its attributes, unless this process has received that class before."""
     if cls not in classes.received:
         rebuild.set_class(cls, state)
     elif rebuild.receiver is not None:
@@ -98,6 +99,7 @@ def _set_class_if_new(cls: type, state: Any) -> None:
 
 
 def _find_class(number: str, name: str, data: bytes) -> Any:
+    """Return this process's class with this number. Only if there is none, unpickle it from `data`."""
     known = cloudpickle_internals.numbered_classes()
     if number not in known and rebuild.receiver is not None:
         getattr(sys.modules["__main__"], name, None)  # a runner builds the classes of its program on first use
@@ -115,7 +117,7 @@ class Arguments(NamedTuple):
 
 
 def dump_standalone(value: Any, keep: Keep | None, lenient: bool) -> bytes:
-    """Implement `payload.DumpByValue`."""
+    """Pickle a value with the code and globals of the script's functions. This is a `payload.DumpByValue`."""
     with copying():
         return Pickler(VALUE, keep=keep, lenient=lenient, override=partial(_reduce_value, {})).dumps(value)
 
@@ -124,7 +126,7 @@ def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     """Pickle arguments as they are now: a tuple, or the list [args, kwargs].
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: An argument cannot be pickled. The message names it.
     """
     data = None if kwargs else payload.dump_atoms(args)
     if data is not None:
@@ -145,7 +147,7 @@ def add_inputs(method: str, arguments: Arguments) -> Arguments:
     """Return arguments that also hold the results of their futures, which have succeeded.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The result of a future cannot be pickled.
     """
     try:
         results = [payload.dump(future.result(), dump_standalone) for future in arguments.inputs]

@@ -20,7 +20,7 @@ from zcluster.transport import liveness
 
 
 def flush_before_sending() -> None:
-    """Send the output that precedes a result.
+    """Flush pending log records and printed output, so that they leave before a result or an item.
 
     Raises:
         Interrupted: The process is being ended, even if the user's code has caught that.

@@ -165,6 +165,7 @@ class Server:
             Caller(self, peer)
 
     def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
+        """Handle a caller's message: queue a call, cancel one, steer its generator, or check the caller's versions."""
         if type(message) is Request:
             call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
             if caller.refusal:
@@ -195,6 +196,7 @@ class Server:
             wake()
 
     def _cancel(self, call: IncomingCall | None, running: bool) -> None:
+        """Cancel a queued call, or with `running` an async method. Otherwise tell the caller that it has started."""
         if call is None or call.sender is not None:
             return
         if call in self._queued:
@@ -205,15 +207,18 @@ class Server:
             self._announce(call)
 
     def _announce(self, call: IncomingCall) -> None:
+        """Tell the caller that its call has started."""
         call.announced = True
         call.caller.connection.send(Started(call.request.number, call.task is not None))
 
     def _reply(self, call: IncomingCall, outcome: Outcome) -> None:
+        """Remove a call from the queued and the running ones, and send its outcome."""
         self._queued.pop(call, None)
         self._running.discard(call)
         self._send_reply(call, outcome)
 
     def _send_reply(self, call: IncomingCall, outcome: Outcome) -> None:
+        """Send a call's outcome, at most once. An exception that the caller will not read is logged here."""
         number = call.request.number
         if call.caller.calls.pop(number, None) is None:  # a generator that was refused
             return
@@ -257,6 +262,7 @@ class Server:
         return getattr(self._instance, call.request.method)(*args, **kwargs)
 
     def _returned(self, call: IncomingCall, value: Any) -> Outcome:
+        """Return the outcome of a method that returned `value`: its pickle, or an Unpicklable failure."""
         self._exit_if_forked(None)
         try:
             return Outcome(RETURNED, *payload.dump(value, dump_standalone))
@@ -298,6 +304,7 @@ class Server:
         return bool(self._queued)
 
     def run_plain(self, construct: Callable[[], object]) -> NoReturn:
+        """Construct the instance, and run its calls one after the other until the process is interrupted."""
         self._construct(construct)
         arrived = threading.Event()
         while True:
@@ -311,6 +318,7 @@ class Server:
                 del call  # its arguments may be large
 
     def _run_plain(self, call: IncomingCall) -> None:
+        """Run a method, or one step of its generator, and reply if the call has ended."""
         try:
             outcome = self._start_plain(call) if call.steps is None else self._step(call, call.steps)
         except BaseException as error:
@@ -336,6 +344,7 @@ class Server:
         return self._step(call, call.steps)
 
     def _start_sending(self, call: IncomingCall) -> Sender:
+        """Tell the caller that its call has returned a generator, and return the `Sender` for the items."""
         self._exit_if_forked(None)
         with self.channel.lock:
             call.sender = Sender(self._name(call), call.request.number, call.caller.connection)
@@ -369,6 +378,8 @@ class Server:
         return asyncio.Runner()
 
     def run_async(self, construct: Callable[[], object]) -> NoReturn:
+        """Construct the instance in an event loop, and run each call as a task until the process is interrupted."""
+
         async def construct_in_loop() -> None:
             self._construct(construct)
 
@@ -457,6 +468,7 @@ class Server:
                 survey.remedies[key] = partial(self._refuse, call)
 
     def _refuse(self, call: IncomingCall, cycle: str) -> None:
+        """Fail a call with CallCycle, if it is still queued. The monitor calls this to end a cycle."""
         if call in self._queued:
             error = CallCycle(
                 f"this call of {self._name(call)}() was refused, because it could never start: it waits for {cycle}. "

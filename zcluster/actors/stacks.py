@@ -129,6 +129,7 @@ class Survey:
             self._add_noted(self._add_stack(key, reversed(stack)), thread.ident)
 
     def _add_noted(self, key: str, waiter: object) -> None:
+        """Add the wait that a thread or an asyncio future has entered in `waits.noted`, if there is one."""
         if (noted := waits.noted.get(waiter)) is not None:
             target, timeout_s = noted
             self._add_waiting(key, _Waiting([target], timeout_s))
@@ -168,6 +169,7 @@ class Survey:
             self.waits.add(Wait(waiter, tuple(sorted(map(self._key, targets)))))
 
     def _key(self, target: Any) -> str:
+        """Return the node's key for something that is waited for, and queue a new one for `explore`."""
         if isinstance(target, Inbox) and target.task is not None:
             target = target.task
         if isinstance(target, ClusterFuture):
@@ -208,6 +210,7 @@ class Survey:
             self._add_waiting(key, _Waiting([*call.arguments.inputs, *([] if first is call else [first])]))
 
     def _explore_asyncio(self, key: str, future: Any) -> None:
+        """Add what an asyncio task or future waits for, unless that wait has a short time limit."""
         if hasattr(future, "get_coro"):
             if future._fut_waiter is None:  # it is running, or about to
                 return

@@ -63,7 +63,7 @@ STALL_S: Final = 10.0
 def iterate(
     backend: TaskBackend, options: Options, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> Items[Any]:
-    """Do what `Client.iterate` does."""
+    """Submit a task that runs a generator, and return the iterator of its items; see `Client.iterate`."""
     if not isinstance(backend, ClusterTaskBackend):
         raise NotSupported(f"a task on {backend.name} cannot stream its items; return a list, or use map")
     if not callable(function):
@@ -114,6 +114,7 @@ class TaskInbox(Inbox):
         self._opened.close()
 
     def _accept(self, listener: socket.socket, events: int) -> None:
+        """Accept and greet a run of the task. Disconnect it if an earlier run has sent an item or its reply."""
         if self.connection is not None:
             return
         try:
@@ -167,6 +168,7 @@ class TaskInbox(Inbox):
         self._end_if_over()
 
     def _end_if_over(self) -> None:
+        """With no run connected, end the inbox if its task is done, or if it is closed, which cancels the task."""
         if self.connection is not None or self.has_ended:
             return
         if self.is_closed:

@@ -52,7 +52,7 @@ def make_directory(path: Path) -> None:
     """Create a directory for the cluster's users alone, unless it exists.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory cannot be created.
     """
     with suppress(FileExistsError):
         path.mkdir(mode=0o700)
@@ -63,7 +63,7 @@ def link_or_copy(source: Path, target: Path) -> None:
     """Give a file that never changes a second name, unless it has that one.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file can be neither linked nor copied.
     """
     from zcluster.system.run_files import write_file
 
@@ -85,7 +85,7 @@ class ActorFiles:
         """Return an actor's record, or None if there is none.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The record exists, but cannot be read.
         """
         try:
             return _decode_record((self.directory / f"{actor_id}.json").read_bytes())
@@ -96,7 +96,7 @@ class ActorFiles:
         """Return all records, the oldest actor's first.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The directory or a record exists, but cannot be read.
         """
         records = (self.read(actor_id) for actor_id in self._ids(".json"))
         return sorted((record for record in records if record is not None), key=lambda record: record.created_at)
@@ -112,6 +112,7 @@ class ActorFiles:
         write_file(self.directory / f"{record.id}.json", msgspec.json.encode(record))
 
     def remove(self, actor_id: str) -> None:
+        """Remove an actor's record, but not its recipe. Errors are ignored."""
         with suppress(OSError):
             (self.directory / f"{actor_id}.json").unlink()
 
@@ -141,7 +142,7 @@ class ActorFiles:
         """Write the recipe of an actor that the router does not know yet.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The file cannot be written. No part of it is left.
         """
         make_directory(self.directory)
         try:
@@ -156,6 +157,7 @@ class ActorFiles:
             self.recipe_path(actor_id).unlink()
 
     def remove_unclaimed_recipes(self, known: Container[str]) -> None:
+        """Remove the recipes older than UNCLAIMED_S whose actors are not among the `known` ids."""
         with suppress(OSError):
             for actor_id in self._ids(".recipe"):
                 if actor_id not in known and time.time() - self.recipe_path(actor_id).stat().st_mtime > UNCLAIMED_S:

@@ -53,7 +53,7 @@ class KeptActors:
         """Store a record if its actor is to be kept, and remove one that has ended.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The record or the recipe cannot be written.
         """
         from zcluster.system.run_files import write_file  # routers start faster without it
 
@@ -83,6 +83,7 @@ class KeptActors:
         return restored
 
     def _restore(self, kept: Kept) -> ActorRecord:
+        """Put one recipe back into run/, and return the next incarnation's record: DEAD if the recipe is unusable."""
         record = msgspec.structs.replace(
             kept.record, incarnation=kept.record.incarnation + 1, worker="", worker_process=None, pid=0
         )

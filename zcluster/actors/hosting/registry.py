@@ -78,6 +78,7 @@ class Registry:
         return workers | {record.creator for record in records if not record.name and record.alive}
 
     def process_died(self, process: ProcessId, now: Nanoseconds) -> None:
+        """Count the death of a worker as that of its actors, and end the unnamed actors of a dead creator."""
         for record in list(self.records.values()):
             if record.worker_process == process:
                 cause = f"its worker {record.worker} was killed or has crashed"
@@ -86,7 +87,7 @@ class Registry:
                 self.end(record.id, f"its creator, process {process.pid}, has exited")
 
     def reported(self, worker: ProcessId, reports: Iterable[Hosted], now: Nanoseconds) -> None:
-        """Apply a worker's HOSTED."""
+        """Update the records from a worker's HOSTED message, which has the state of each of its incarnations."""
         for report in reports:
             record = self.records.get(report.id)
             if record is None or record.worker_process != worker or record.incarnation != report.incarnation:
@@ -99,6 +100,7 @@ class Registry:
                     self._update(record, state=state, pid=report.pid)
 
     def _exited(self, record: ActorRecord, report: Hosted, now: Nanoseconds) -> None:
+        """Handle the exit of an incarnation: mark the actor DEAD, or schedule its next incarnation."""
         assert record.worker_process is not None
         self.outdated.add(record.worker_process)
         if record.state == a.ENDING:
@@ -114,6 +116,7 @@ class Registry:
             self._place_again(record, due, state=a.RESTARTING, cause=report.cause, deaths=record.deaths + 1)
 
     def _next_backoff(self, actor_id: str, now: Nanoseconds) -> Nanoseconds:
+        """Return and remember the pause before a restart. It doubles, unless the incarnation has lasted STEADY_NS."""
         was_steady = now - self._placed_at.get(actor_id, now) >= STEADY_NS
         previous_ns = 0 if was_steady else self._backoff_ns.get(actor_id, 0)
         backoff_ns = self._backoff_ns[actor_id] = min(max(BACKOFF_NS, 2 * previous_ns), BACKOFF_NS_MAX)
@@ -121,7 +124,7 @@ class Registry:
 
     # -- placing ------------------------------------------------------------------------------------------------------
     def next_due(self) -> Nanoseconds:
-        """Return from when an actor waits for `place`."""
+        """Return the earliest time at which `place` has an actor to place, or NEVER."""
         return min(self._due.values()) if self._due else NEVER
 
     def place(self, workers: Mapping[ProcessId, str], now: Nanoseconds) -> None:
@@ -137,7 +140,7 @@ class Registry:
                 self._update(self.records[actor_id], worker=workers[worker], worker_process=worker)
 
     def placements(self, worker: ProcessId) -> list[Placement]:
-        """Return the body of HOST for a worker."""
+        """Return the incarnations that a worker is to run or to end: the body of its HOST message."""
         hosted = (record for record in self.records.values() if record.worker_process == worker)
         return [Placement(record.id, record.incarnation, end=not record.alive) for record in hosted]
 
@@ -147,10 +150,12 @@ class Registry:
         return record
 
     def _place_again(self, record: ActorRecord, due: Nanoseconds, **changes: Any) -> None:
+        """Take the actor off its worker, and let its next incarnation wait for `place` until `due`."""
         self._due[record.id] = due
         self._update(record, incarnation=record.incarnation + 1, worker="", worker_process=None, pid=0, **changes)
 
     def _bury(self, record: ActorRecord, cause: str, exception: bytes = b"") -> None:
+        """Record the actor as DEAD in `changed`, and drop it from the registry."""
         self._update(record, state=a.DEAD, cause=cause, exception=exception, worker_process=None, pid=0)
         for table in (self.records, self._due, self._placed_at, self._backoff_ns):
             table.pop(record.id, None)

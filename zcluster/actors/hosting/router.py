@@ -150,6 +150,7 @@ class Actors:
         registry.outdated &= unstored
 
     def _update_watches(self) -> None:
+        """Watch exactly the processes of `Registry.watched`. One that is dead already is noted for the next turn."""
         reactor, wanted = self._backend.reactor, self._registry.watched()
         for process in self._watches.keys() - wanted:
             watch = self._watches.pop(process)
@@ -165,5 +166,6 @@ class Actors:
                 reactor.watch_process(watch, partial(self._on_death, process))
 
     def close(self) -> None:
+        """Stop watching processes. The actors go on running."""
         for watch in self._watches.values():
             watch.close()

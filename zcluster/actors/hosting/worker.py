@@ -57,6 +57,7 @@ class _Incarnation:
         self.grace_ns: Nanoseconds | None = None
 
     def with_exit(self, phase: hosting.Phase, cause: str, exception: bytes = b"") -> Hosted:
+        """Return a copy of `report` that describes an exit. The incarnation itself does not change."""
         return msgspec.structs.replace(self.report, phase=phase, cause=cause, exception=exception)
 
 
@@ -115,6 +116,7 @@ class Actors:
 
     # -- starting -----------------------------------------------------------------------------------------------------
     def _start(self, incarnation: _Incarnation) -> None:
+        """Start a runner with the actor's recipe as its task. A failure becomes the incarnation's report."""
         incarnation.starts += 1
         try:
             recipe = self._files.read_recipe(incarnation.report.id)
@@ -181,6 +183,7 @@ class Actors:
         return f"the actor {incarnation.report.id}"
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
+        """Release a runner that has exited, and set the final report. One that never started is tried again."""
         self._release(incarnation)
         if incarnation.last_report is not None:
             incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)
@@ -228,6 +231,7 @@ class Actors:
             self._on_event(incarnation, runner)
 
     def kill_overdue(self, now: Nanoseconds) -> None:
+        """Kill the runners whose time for cleaning up is over, and set `kill_at` to the next such time."""
         self.kill_at = NEVER
         for incarnation in self._incarnations.values():
             runner = incarnation.runner
