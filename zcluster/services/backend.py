@@ -77,6 +77,7 @@ class Meter:
         self._latency.add(time.monotonic_ns() - arrived_at_ns)
 
     def read(self, pid: int) -> Reading:
+        """Return the present load and the totals so far. Nothing is reset."""
         now, latency = time.monotonic_ns(), self._latency
         load_ns = latency.sum + self.load * now - self._arrivals_ns
         return Reading(pid, now, self.load, load_ns, Counts(self._errors, tuple(latency.counts), latency.sum))
@@ -106,7 +107,7 @@ class Blueprint(NamedTuple):
 
         Raises:
             Exception: The error of the user's code.
-            Conflict: The request conflicts with the current state.
+            Conflict: The module no longer declares the service.
         """
         global program, _number
         program = self.program
@@ -195,7 +196,7 @@ class Transport(Protocol):
         """Return a call with a copy of the arguments.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: An argument cannot be pickled.
         """
 
     def open_gauge(self, address: str) -> Gauge:

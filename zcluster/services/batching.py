@@ -67,8 +67,9 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
         wait: the longest time for which a call waits for others, in seconds.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: `size` or `wait` is out of range, or the method is a generator, has no parameters, or has `*args`
+            or `**kwargs`.
+        WrongType: The decorated object is not a function, or an option has the wrong type.
     """
     batching = Batching(checked_integer("size", size, 1), checked_duration("wait", wait) / SECOND)
 

@@ -44,6 +44,7 @@ class ClusterServices(NamedTuple):
         return KV(load_spec(self.directory))
 
     def is_deployed(self, name: str) -> bool:
+        """Return whether a deployment has this service, or might: one that has not reported yet or has failed."""
         directory = Path(self.directory)
         reports = (deployments.read_report(directory, one.name) for one in deployments.read_valid(directory))
         return any(report is None or report.error or name in report.services for report in reports)
@@ -122,6 +123,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
 
     @shielded
     def begin(self) -> ServiceCall:
+        """Put the call in the lobby, and submit it to its route once its inputs are done. Return the call itself."""
         transport, futures = self._transport, self.arguments.inputs
         if transport.links.channel.postpones(self.begin):  # a finalizer makes this call
             self.link = transport.lobby
@@ -151,6 +153,7 @@ class ServiceCall(CallFuture[Any], RoutedCall):
                 self.route.submit(self)
 
     def send(self, target: Target) -> None:
+        """Move the call from the lobby to the replica's link, and keep its arguments for another attempt."""
         assert isinstance(target.gauge, ReplicaGauge)
         self._gauge, self._kept = target.gauge, self.arguments
         self.is_alone = self.retried > 0
@@ -181,12 +184,14 @@ class ServiceCall(CallFuture[Any], RoutedCall):
 
     # -- its link's reports, with the lock ----------------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
+        """Take the replica's reply. A call that was handed back returns to its route instead of ending."""
         if status == HANDED_BACK:
             self._send_again(has_begun=False)
         else:
             super().settle(status, data, buffers)
 
     def settle_error(self, error: BaseException) -> None:
+        """Fail the call, unless its replica was lost and the route lets it be sent again."""
         if self.target is not None and isinstance(error, ActorDied | Timeout):
             if self._send_again(self._has_begun(), error):
                 return

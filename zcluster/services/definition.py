@@ -97,8 +97,8 @@ def service(
         start_timeout: a constructor that takes this long counts as failed.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: An option is out of range, the constructor needs arguments, or a batch exceeds `max_ongoing`.
+        WrongType: The decorated object is not a class, or an option has the wrong type.
     """
 
     def decorate(cls: C) -> C:
@@ -138,7 +138,7 @@ def service_of(cls: object) -> Service:
     """Return the declaration of a class.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: `cls` is not decorated with `@zcluster.service`.
     """
     declaration = declaration_of(cls)
     if not isinstance(declaration, Service):
@@ -205,6 +205,7 @@ def _largest_batch(cls: type) -> int:
 
 
 def _usual_load(cls: type, max_ongoing: int) -> int:
+    """Return the default of `calls_per_replica`."""
     size = _largest_batch(cls)
     if size:
         return size

@@ -33,7 +33,7 @@ _BYTES: Final = 8 * (3 + SLOTS)
 
 
 def path_of(socket_directory: str, actor_id: str) -> str:
-    """See `actor_files.remove_sockets`."""
+    """Return the path of a replica's gauge. Its name lets `actors.hosting.files.remove_sockets` remove it."""
     return f"{socket_directory}/actor-{actor_id}-gauge"
 
 
@@ -46,7 +46,7 @@ class GaugeFile:
     """The mapping of a gauge. `words` has its numbers.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be created or opened, or is incomplete.
     """
 
     def __init__(self, path: str, *, create: bool = False) -> None:
@@ -72,6 +72,7 @@ class GaugeFile:
         return self.words[PROGRESS] if self.can_recall else 0
 
     def has_begun(self, mark: int) -> bool:
+        """Return whether a slot holds this mark, which shows that the replica has begun that call."""
         pattern, offset = mark.to_bytes(8, sys.byteorder), 7
         while (offset := self._map.find(pattern, offset + 1, _MARKS_END)) > 0:
             if offset % 8 == 0:

@@ -109,11 +109,11 @@ class ServiceHandle(Generic[T_co]):
 def open_handle(
     backend: ServiceBackend, service: str | type, timeout: Duration | None, options: Options
 ) -> ServiceHandle[Any]:
-    """Do `Client.service`. `options` are the client's.
+    """Return the handle of a service, without contacting it; see `Client.service`. `options` are the client's.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: The name or the timeout is not valid.
+        WrongType: `service` is neither a name nor a service's class, or `timeout` is not a duration.
     """
     name = checked_name("the name of a service", service) if isinstance(service, str) else service_of(service).name
     timeout_ns = options.timeout_ns or TIMEOUT_S * SECOND if timeout is None else checked_duration("timeout", timeout)

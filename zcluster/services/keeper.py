@@ -86,7 +86,7 @@ class Keeper(Part):
     """Runs one service.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: The client's systems cannot host services.
     """
 
     def __init__(self, cls: type, service: Service, host: Host) -> None:
@@ -120,6 +120,7 @@ class Keeper(Part):
 
     # -- the part -----------------------------------------------------------------------------------------------------
     def prepare(self) -> None:
+        """Start the replicas on trial, and wait until all are ready. Raise NotReady at the first failure."""
         name = self._service.name
         previous = records.current(self._publisher.read_records(), name)
         count = 1
@@ -141,6 +142,7 @@ class Keeper(Part):
         raise Closed(f"the service {name} was stopped before it had started")
 
     def run(self) -> None:
+        """Publish the service, and keep its replicas until `stop`, or until it has drained and none is left."""
         self._is_trial = False
         self._scaler.restart_idle_time(time.monotonic())
         self._publish(time.monotonic())  # before a launch, which may be slow, so that callers know of the service
@@ -154,6 +156,7 @@ class Keeper(Part):
             self._wake.wait(STEP_S if self._is_active() else IDLE_STEP_S)
 
     def drain(self) -> None:
+        """Make the replicas retire, and wait up to DRAIN_S until all have confirmed that. Their calls may still run."""
         self._is_draining = True
         self._wake.set()
         self._has_drained.wait(DRAIN_S)
@@ -163,6 +166,7 @@ class Keeper(Part):
         self._wake.set()
 
     def close(self) -> None:
+        """End all replicas, remove the records from the store, and wait up to DRAIN_S for the replicas to end."""
         self._is_stopped = True
         self._has_drained.set()
         self._release.report(self._service.name, UNUSED)
@@ -225,6 +229,7 @@ class Keeper(Part):
         return self._is_draining or not (is_settled and is_quiet and self._publisher.is_current and not self._waiting)
 
     def _send_probes(self, now: float) -> None:
+        """Send each replica the question that its state calls for, if one is due, and wait briefly for the answers."""
         asked = []
         for replica in self._replicas:
             if replica.state == "draining" and replica.question != "drain":
@@ -249,6 +254,7 @@ class Keeper(Part):
         wait(asked, ANSWER_S)  # so that one step reads all their answers
 
     def _read_probes(self) -> None:
+        """Take the answers that have arrived. A replica that has died or is past a time limit counts as failed."""
         now = time.monotonic()
         limit_s = self._service.start_timeout_s
         for replica in list(self._replicas):
@@ -274,6 +280,7 @@ class Keeper(Part):
         return now - replica.asked_at
 
     def _take_reading(self, replica: _Replica, reading: Reading, now: float) -> None:
+        """Update a replica's state and load from its answer. End it if it has drained, or a call has run too long."""
         previous = replica.reading
         replica.reading = reading
         if previous is None:
@@ -345,6 +352,8 @@ class Keeper(Part):
         return min(free, key=lambda number: number in draining)
 
     def _end(self, replica: _Replica, cause: str) -> None:
+        """Remove a replica from the list, keep its counts, and end it in a background thread."""
+
         def end() -> None:
             with suppress(Error, OSError):  # it then ends with this program
                 replica.reference.end(cause)
@@ -408,6 +417,7 @@ class Keeper(Part):
                 time.sleep(steps.POLL_S)
 
     def _read_waiting(self) -> steps.Steps[None]:
+        """Read the callers' reports of waiting calls, wake the keeper, and wait until the reports change."""
         prefix = records.waiting_prefix(self._service.name)
         revision = yield from steps.current_revision()
         reports = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)

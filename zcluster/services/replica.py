@@ -61,7 +61,7 @@ class ReplicaServer(Server):
     """Serves one instance of a service.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The gauge's file cannot be created.
     """
 
     def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, blueprint: Blueprint) -> None:
@@ -134,6 +134,7 @@ class ReplicaServer(Server):
         super()._enqueue(call)
 
     def _on_recall(self, call: IncomingCall | None) -> None:
+        """Hand a recalled call back, unless it has begun."""
         if call is not None and call in self._queued and call.sender is None:
             self._reply(call, _HANDED_BACK)
 
@@ -152,11 +153,13 @@ class ReplicaServer(Server):
         self._look_again()
 
     def _show_if_free(self) -> None:
+        """Write to the gauge whether a new call would begin at once, or join a batch that is being collected."""
         is_executing = bool(self._running) if self._loop is None else self._is_starting
         is_busy = is_executing or self._batches or len(self._begun) >= self._max_ongoing
         self._words[IS_FREE] = not is_busy and (self._is_queue_waiting or not self._queued)
 
     def _send_reply(self, call: IncomingCall, outcome: Outcome) -> None:
+        """Update the meter and the gauge, and send the reply. The call's mark stays until the reply has left."""
         if self._foreign and call.caller in self._foreign and has_bytecode(outcome.data, outcome.buffers):
             outcome = self._wrong_python(call, "outcome")
         arrived_at = self._accepted.pop(call, None)
@@ -185,6 +188,7 @@ class ReplicaServer(Server):
         )
 
     def _on_probe(self, caller: Caller, request: Request) -> None:
+        """Retire or drain if asked to, and answer the keeper. "when called" stays unanswered while there is no load."""
         (question,), _ = load_arguments(request.data, None)
         if question in ("retire", "drain"):
             self._is_draining |= question == "drain"
@@ -196,6 +200,7 @@ class ReplicaServer(Server):
             self._answer_watcher()
 
     def _answer_watcher(self) -> None:
+        """Answer the keeper's pending probe with a reading, and free the slots of the replies that have left."""
         assert self._watcher is not None
         (caller, number), self._watcher = self._watcher, None
         self._free_slots += [slot for slot, unsent in self._unsent_slots if slot and not unsent]
@@ -271,6 +276,7 @@ class ReplicaServer(Server):
         return chosen.args, dict(chosen.kwargs)
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
+        """Begin and return the next call that may run, or the first of a batch. None if the caller must wait."""
         while True:
             with self.channel.lock:
                 has_choice = self._batched or len(self._begun) >= self._max_ongoing
@@ -290,6 +296,7 @@ class ReplicaServer(Server):
             self.channel.wait(lambda: not self._is_queue_waiting, wait_s)
 
     def _on_taken(self, call: IncomingCall | None) -> None:
+        """Update the flags and the gauge after a look at the queue. `call` is None if no call could begin."""
         self._is_starting = call is not None
         self._is_queue_waiting = call is None and bool(self._queued)
         if call is None:
@@ -329,7 +336,7 @@ class ReplicaServer(Server):
         return None, wait_s
 
     def _begin_batch(self, name: str, calls: list[IncomingCall]) -> IncomingCall:
-        """Return the call that stands for the batch."""
+        """Begin the calls as the running batch of a method, and return the first, which stands for the batch."""
         self._batches[name] = calls
         self._begin(calls)
         return calls[0]
@@ -355,6 +362,7 @@ class ReplicaServer(Server):
     def _wake_later(
         self, loop: asyncio.AbstractEventLoop, wake: Callable[[], object] | None, wait_s: float | None
     ) -> None:
+        """Have `wake` called at the next arrival, or after `wait_s`, when a batch is due."""
         self._wake = wake
         if self._timer is not None:
             self._timer.cancel()

@@ -157,6 +157,7 @@ class Route:
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def submit(self, call: RoutedCall) -> None:
+        """Send a new call to a replica, or hold it until one has room. Beyond `max_calls`, fail it with Busy."""
         self.routes.is_used = True
         if not self.routes.is_following:
             self.routes.follow()
@@ -221,6 +222,7 @@ class Route:
         )
 
     def _hold(self, call: RoutedCall, is_first: bool) -> None:
+        """Add a call to the waiting ones, in front if `is_first`, and send those for which a replica has room."""
         waiting = self._waiting[call.method]
         waiting[call] = None
         call.waiting_since = time.monotonic()
@@ -282,6 +284,7 @@ class Route:
 
     # -- replicas -----------------------------------------------------------------------------------------------------
     def _load(self) -> int:
+        """Return the unanswered calls in the usable replicas, including those of other processes if gauges tell."""
         load = 0
         for target in self._targets:  # faster than `sum` and `max`, and each call comes here
             if target.gauge is not None:
@@ -314,6 +317,7 @@ class Route:
         return targets[number]
 
     def _avoid(self, target: Target, error: BaseException | None) -> None:
+        """Give a replica no calls for AVOID_S. After that, `check` opens its gauge again."""
         target.gauge = None
         target.avoided_until = time.monotonic() + AVOID_S
         self._last_error = error
@@ -376,6 +380,7 @@ class Route:
         self._send_waiting()
 
     def _expire(self, now: float, unserved_since: float) -> None:
+        """Fail the waiting calls whose timeout has passed, or sooner if the service is not deployed at all."""
         routes = self.routes
         is_unknown = self.record is None and routes.is_current and not routes.backend.is_deployed(self.name)
         for call in [call for waiting in self._waiting.values() for call in waiting]:
@@ -443,6 +448,7 @@ class Routes:
 
     # -- following the records ----------------------------------------------------------------------------------------
     def follow(self) -> None:
+        """Start the thread that reads the services' records and follows their changes."""
         _start_thread(self._follow, "zcluster-services")
         self.is_following = True
 
@@ -477,7 +483,10 @@ class Routes:
             yield self._next_change(revision)
 
     def _next_change(self, revision: int) -> steps.Change:
-        """A watch outlasts outages in silence, so the records are also read each second while calls lack a replica."""
+        """Return the step that waits for changed records. It ends early if calls lack a replica, or none are made.
+
+        A watch outlasts outages in silence, so the records are also read each second while calls lack a replica.
+        """
         began = time.monotonic()
 
         def should_stop() -> bool:
@@ -488,6 +497,7 @@ class Routes:
         return steps.Change(records.REPLICAS, revision, stop=should_stop)
 
     def _is_unused(self) -> bool:
+        """Return whether the routes have been idle for FOLLOW_S. Resets `is_used`."""
         if self.is_used or self._is_watching:
             self.is_used = False
             self._used_at = time.monotonic()
@@ -495,6 +505,7 @@ class Routes:
 
     # -- the calls that wait ------------------------------------------------------------------------------------------
     def watch_waiting(self) -> None:
+        """Start the threads that follow the records and look after waiting calls, unless they run."""
         if not self.is_following:
             self.follow()
         if not self._is_watching:
@@ -502,6 +513,7 @@ class Routes:
             self._is_watching = True
 
     def _watch_waiting(self) -> None:
+        """Check and rebalance the routes, and report their waiting calls, until nothing is left to look after."""
         reported_at: dict[str, float] = {}
         is_first = True
         rebalance_until = 0.0
@@ -529,6 +541,7 @@ class Routes:
             self._check_now.wait(REBALANCE_S if now < rebalance_until else CHECK_S)
 
     def _report(self, key: str, count: int) -> bool:
+        """Store a number of waiting calls for the keeper, with a short ttl. Return whether that has succeeded."""
         with suppress(Error):  # the next check tries again
             kv = self._kv
             if kv is not None:
