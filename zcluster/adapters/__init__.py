@@ -65,7 +65,7 @@ def adapter_for(address: str) -> Adapter:
     """Return the adapter for the scheme of an address.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: No adapter has this scheme.
     """
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
@@ -78,7 +78,7 @@ def check_stream_address(address: object) -> None:
     """Check the argument `streams` of `connect`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: It is not an address of NATS.
     """
     adapter = ADAPTERS.get(str(address).partition("://")[0]) if is_address(address) else None
     if adapter is None or adapter.part != "streams":
@@ -90,7 +90,7 @@ def needs(adapter: Adapter) -> Iterator[None]:
     """Wrap the imports of an adapter's packages.
 
     Raises:
-        NotSupported: The request is not supported here. The message says what to install.
+        NotSupported: An import has failed. The message says what to install.
     """
     try:
         yield

@@ -66,6 +66,7 @@ class Scattered:
         self._reference = reference
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as an index into the references of the call that `pack` is pickling, and add this one there."""
         references: list[Any] | None = getattr(_thread_state, "references", None)
         if references is None:
             raise Unpicklable("a handle from scatter() can only be pickled as an argument of a task")
@@ -93,7 +94,7 @@ def dump_value(value: Any) -> bytes:
     """Pickle a value for `scatter`.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The value cannot be pickled.
     """
     try:
         return _by_value(value, None, False)
@@ -119,6 +120,7 @@ def _dump_function(function: Any) -> bytes:
 
 
 def _is_constant(function: FunctionType) -> bool:
+    """Return whether a function's pickle depends only on its code: no globals, closure, defaults or inner code."""
     code = function.__code__
     plain = not (function.__closure__ or function.__defaults__ or function.__kwdefaults__ or function.__dict__)
     inner = any(isinstance(constant, CodeType) for constant in code.co_consts)
@@ -136,7 +138,7 @@ def pack(
     """Pickle a call. If `keywords` is None, `arguments` is a list of argument tuples.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The function or an argument cannot be pickled.
     """
     references: list[Any] = []
     _thread_state.references = references
@@ -180,7 +182,7 @@ def load_call(call: bytes, values: Sequence[Any]) -> Callable[[], Any]:
     """Unpickle a joined call without running it.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The function or its arguments cannot be unpickled here.
         NotSupported: The request is not supported here.
         Exception: The exception of an input.
     """
@@ -194,7 +196,7 @@ def dump_result(value: Any) -> bytes:
     It encodes the result of a Ray actor's method, or a future's result that becomes the input of another call.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The value cannot be pickled.
     """
     try:
         return pickle.dumps((RETURNED, *payload.dump(value, _by_value)), 5)
@@ -220,6 +222,7 @@ def kept_outcome(value: bytes | list[bytes] | None) -> bytes:
 
 
 def _load(pickled: Pickled, outcomes: list[bytes | None], values: Sequence[Any]) -> Callable[[], Any]:
+    """Return the call as a function without arguments. Raise the exception of an input that has failed."""
     kept = iter(values[len(values) - outcomes.count(None) :])
     results = []
     for outcome in outcomes:

@@ -170,6 +170,7 @@ class DaskAdapter(TaskAdapter):
                 time.sleep(GATHER_S)
 
     def _send(self) -> None:
+        """Submit all queued calls to Dask. Those of a graph that Dask refuses fail with Closed."""
         with self._sending:
             for graph in graphs(_take_all(self._unsent)):
                 keys, (priority, *_), arguments, dones, _ = zip(*graph, strict=True)
@@ -216,6 +217,7 @@ class DaskAdapter(TaskAdapter):
         return asyncio.run_coroutine_threadsafe(self._outcome(reference), self._client.loop.asyncio_loop)
 
     async def _outcome(self, future: Any) -> bytes | BaseException:
+        """Fetch the pickled outcome of a Dask future. A failure of Dask is returned as an error, not raised."""
         try:
             return kept_outcome(await self._client.gather(future, asynchronous=True))
         except KilledWorker as error:
@@ -237,6 +239,7 @@ class DaskAdapter(TaskAdapter):
         )
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
+        """Take back the tasks that no worker has yet. With `running`, raise NotSupported if any other remains."""
         self._send()
         taken: list[bool] = self._client.run_on_scheduler(take_back, started, self._client.id)
         for key in compress(started, taken):
@@ -249,6 +252,7 @@ class DaskAdapter(TaskAdapter):
         return self._client.submit(pickle.loads, self._upload(dump_value(value)), pure=False)
 
     def workers(self) -> int:
+        """Return the number of threads of all Dask workers."""
         return sum(self._client.nthreads().values())
 
     def actors(self) -> NoReturn:
@@ -258,6 +262,7 @@ class DaskAdapter(TaskAdapter):
         )
 
     def check_caller(self) -> None:
+        """Raise NotSupported inside a task on a Dask worker."""
         try:
             get_worker()
         except ValueError:

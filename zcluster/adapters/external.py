@@ -108,6 +108,7 @@ class TaskSystem(System, ABC):
         return AsyncTasks(self._own_backend()).options()  # a view, so that closing it leaves the pool connected
 
     def gather(self, futures: Iterable[Future[T]]) -> list[T]:
+        """Return the results of the futures. The large ones are requested first, so that their transfers overlap."""
         from zcluster.adapters.results import ResultFuture
 
         awaited = list(futures)
@@ -187,8 +188,8 @@ def open_system(address: str) -> System:
     """Connect to an address whose scheme is in `ADAPTERS`.
 
     Raises:
-        InvalidInput: The input is invalid.
-        NotSupported: The request is not supported here.
-        NotRunning: The cluster does not exist or is not running.
+        InvalidInput: The address is malformed, or its login or TLS files are unusable.
+        NotSupported: The adapter's packages are not installed, or it cannot be used in this process.
+        NotRunning: No server answers at the address.
     """
     return _SYSTEMS[address.partition("://")[0]](address)

@@ -117,7 +117,7 @@ class ResultFuture(TaskFuture[T]):
         """Replace a large result by its value, or by the error that prevents that.
 
         Raises:
-            TimeoutError: The time limit has passed.
+            TimeoutError: The result has not arrived within `timeout`.
         """
         try:
             result, error = unpack(self._fetch(timeout))
@@ -225,7 +225,7 @@ def with_inputs(packed: Packed, keeper: Keeper | None) -> tuple[bytes, list[Any]
     """Return the arguments of `calls.run_call` for a call whose inputs have results.
 
     Raises:
-        Unpicklable: A value cannot be pickled or unpickled.
+        Unpicklable: The result of an input cannot be pickled.
         Closed: The object, or its client, has been closed.
     """
     if not packed.futures:

@@ -77,21 +77,21 @@ class TaskAdapter(ABC):
         """Cancel calls by their handles, and return whether each was cancelled.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The system cannot cancel these calls in the way that `running` asks for.
         """
 
     @abstractmethod
-    def scatter(self, value: Any) -> Any: ...
+    def scatter(self, value: Any) -> Any: ...  # stores the value in the system, and returns its reference there
 
     @abstractmethod
-    def workers(self) -> int: ...
+    def workers(self) -> int: ...  # how many tasks the system can run at once
 
     @abstractmethod
     def actors(self) -> ActorBackend:
         """Return the backend for actors.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The system cannot host actors.
         """
 
     @abstractmethod
@@ -146,6 +146,7 @@ class AdapterFuture(ResultFuture[T]):
             self.fail(error)
 
     def start(self) -> None:
+        """Submit the call with the results of its inputs, unless it has ended. An error fails the future."""
         if (call := self.call) is None:
             return
         adapter = self._backend.adapter
@@ -158,6 +159,7 @@ class AdapterFuture(ResultFuture[T]):
             self.fail(error)
 
     def _ended(self, outcome: Outcome) -> None:
+        """Settle the future with the outcome of a run, or start a timer for a retry if one is left."""
         if isinstance(outcome, Kept):
             with self._backend.starting:
                 self._backend.kept.add(self)
@@ -238,6 +240,7 @@ class AdapterBackend:
         return self.adapter.workers()
 
     def sibling(self, program: Program | None) -> AdapterBackend:
+        """Return a backend on the same adapter that tracks its own calls. Closing it leaves the adapter open."""
         if program is not None:
             raise NotSupported(
                 f"{self.name} supports no initializer, max_tasks_per_child or fork context: do the set-up in the task"
@@ -250,7 +253,7 @@ class AdapterBackend:
         """Return the backend for actors on the same system.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The system cannot host actors.
             Closed: The object, or its client, has been closed.
         """
         self._check_open()
@@ -333,7 +336,7 @@ class AdapterBackend:
         """Cancel the given calls as far as the adapter can.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: The adapter cannot cancel them in the way that `running` asks for.
         """
         with self.starting:
             handles = {future: future.started for future in futures}
@@ -350,10 +353,12 @@ class AdapterBackend:
         self.cancel_calls(list(self._unfinished), running)
 
     def finish(self) -> None:
+        """Wait until all calls of this backend have ended."""
         with self._all_finished:
             self._all_finished.wait_for(lambda: not self._unfinished)
 
     def close(self, graceful: bool = False) -> None:
+        """Fail the unfinished calls with Closed. The owner first fetches kept results and closes the adapter."""
         if self._closed:
             return
         self._closed = True

@@ -47,7 +47,7 @@ class EtcdAddress(NamedTuple):
         """Return gRPC's TLS credentials, or None for an unencrypted connection.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: A file for TLS cannot be read.
         """
         if not self.files:
             return None

@@ -174,6 +174,7 @@ class Attempts:
         return pause
 
     def _late(self, detail: str, begun: bool) -> Error:
+        """Return the error for a request whose time has run out. `begun`: an attempt may have been applied."""
         if self._kind in (READ, LOCAL):
             return Timeout(f"etcd at {self._where} did not answer in time: {detail}")
         if begun:

@@ -320,6 +320,7 @@ def is_key_lease(lease: int) -> bool:
 
 
 def _grant_key_lease(ttl_ms: int) -> Calls[int]:
+    """Grant a lease for the ttl of one key, under a random id that ends with KEY_LEASE_MARK."""
     return grant(random_number() & ~0xFF | KEY_LEASE_MARK, ttl_ms)
 
 
@@ -370,7 +371,10 @@ def _put_if_unchanged(key: str, revision: int, **put: Any) -> Calls[bool]:
 
 
 def _put_with_new_ttl(key: str, revision: int, ttl_ms: int, **put: Any) -> Calls[bool]:
-    """The lease is granted for this one attempt, so that no wait before the write shortens the ttl."""
+    """Put a key with a new lease, if it still has `revision`. Otherwise revoke the lease and return False.
+
+    The lease is granted for this one attempt, so that no wait before the write shortens the ttl.
+    """
     lease = yield from _grant_key_lease(ttl_ms)
     if (yield from _put_if_unchanged(key, revision, lease=lease, **put)):
         return True
@@ -623,7 +627,7 @@ def _compute(entries: dict[str, _Entry], op: Op) -> Any:
         Its result.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: An increment meets a value that is no counter, or its sum is out of range.
     """
     code, key = op[0], op[1]
     entry = entries[key]

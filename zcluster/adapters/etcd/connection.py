@@ -131,6 +131,7 @@ class Connection(ABC):
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def write(self, op: Op, timeout: float) -> Steps[Any]:
+        """Return the steps of a write. An append or increment may share its write with other callers."""
         return self._update(Update(op, timeout)) if op[0] in UPDATES else self.exchange(calls.execute(op), timeout)
 
     def exchange(self, requests: calls.Calls[T], timeout: float) -> Steps[T]:
@@ -153,6 +154,7 @@ class Connection(ABC):
             return result
 
     def _ask(self, request: calls.Request, give_up: float) -> Steps[Any]:
+        """Send one request and return its answer. Log in, change the node and retry as far as `Attempts` allows."""
         attempts = Attempts(request.kind, give_up, self.address.shown)
         is_login = request.method is m.AUTHENTICATE
         while True:
@@ -200,7 +202,7 @@ class Connection(ABC):
 
         Raises:
             Closed: The object, or its client, has been closed.
-            Timeout: The time limit has passed.
+            Timeout: The node or the login has not answered in time.
         """
         self.check_open()
         node = self.current
@@ -234,6 +236,7 @@ class Connection(ABC):
         return metadata
 
     def log_in_again(self) -> None:
+        """Discard the token, so that the next request logs in. This sends nothing itself."""
         if self.metadata != (LEADER,):  # else there is no user
             self.metadata = None
 
@@ -242,7 +245,7 @@ class Connection(ABC):
         """Choose the first node that answers.
 
         Raises:
-            NotRunning: The cluster does not exist or is not running.
+            NotRunning: No node answers.
         """
         for node in range(len(self._channels)):
             if (yield from self._reach(node, REACH_S)):
@@ -284,6 +287,7 @@ class Connection(ABC):
 
     # -- increments and appends; see `updates` ------------------------------------------------------------------------
     def _update(self, update: Update) -> Steps[Any]:
+        """Queue an append or increment, and wait for its result. Withdraw it if its write does not begin in time."""
         settled = self.new_event()
         update.future.add_done_callback(lambda _: settled.set())
         if self._updates.add(update):
@@ -298,6 +302,7 @@ class Connection(ABC):
         return update.result()
 
     def write_batch(self, batch: Batch) -> Steps[None]:
+        """Write a batch of updates, and give each its result or the error. Unknown if the write is interrupted."""
         outcome: list[Any] | Exception = Unknown(INTERRUPTED)
         try:
             outcome = yield from self.exchange(batch.steps(), batch.seconds_left())

@@ -80,6 +80,7 @@ class RemoteLease(HeldLease):
 
     @property
     def due_at(self) -> Nanoseconds:
+        """The time of the next renewal: when two thirds of the ttl are left, but not before `retry_at`."""
         return max(self.deadline - 2 * self.ttl_ns // 3, self.retry_at)
 
     def seconds_left(self) -> float:
@@ -98,6 +99,7 @@ class RemoteLease(HeldLease):
         self.retry_at = min(self.retry_at, boot_ns() + RETRY_NS)
 
     def lose(self) -> None:
+        """End the lease in this process as lost, unless it has ended. Nothing is sent to etcd."""
         if not self.ended:
             self.receive(None)
 
@@ -130,6 +132,7 @@ class Renewals:
         lease.renewed(asked_at, granted_s)
 
     def _is_only_slow(self, lease: RemoteLease, now: Nanoseconds) -> bool:
+        """Return whether the node that owes this lease an answer has recently answered another renewal."""
         answered_at = None if lease.silent_node is None else self._answered_at.get(lease.silent_node)
         return answered_at is not None and now - answered_at < lease.ttl_ns // 6
 
@@ -194,6 +197,7 @@ class LeaseKeeper:
             yield Sleep(pause, self.changed)
 
     def _renew(self, lease: RemoteLease) -> None:
+        """Send one renewal without waiting for its answer. Leave the node first if it has not answered the last."""
         connection = self._connection
         if lease.silent_node is not None:
             connection.leave(lease.silent_node)

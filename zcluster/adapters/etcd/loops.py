@@ -99,7 +99,7 @@ class LoopConnection(Connection):
             await channel.close()
 
     def close_from_anywhere(self) -> None:
-        """In its own loop, if that still runs; a loop that has ended has taken its connections along."""
+        """Close the connection from any thread, without waiting. If its loop is not running, only mark it closed."""
         self.closed = True
         if self.loop.is_running():
             asyncio.run_coroutine_threadsafe(self.close(), self.loop)
@@ -140,6 +140,7 @@ class AsyncEtcdBackend(AsyncBackend):
         self._connections: dict[int, LoopConnection] = {}  # by id of the loop
 
     def _connected(self) -> LoopConnection:
+        """Return the running loop's connection. When one is created, those of closed loops are dropped."""
         if self._closed:
             raise Closed(CLOSED)
         loop = asyncio.get_running_loop()

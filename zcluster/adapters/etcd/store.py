@@ -31,7 +31,7 @@ def check_fork() -> None:
     """Refuse to use gRPC on both sides of a fork, where its calls would hang.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: This process was forked after its parent had used etcd.
     """
     global _forks_at_first_use
     if _forks_at_first_use is None:
@@ -49,7 +49,7 @@ def is_serializable(consistency: Consistency | AtReplica) -> bool:
     etcd's only other choice is a linearizable read, which also satisfies "lease" and `bounded`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `consistency` is not a known level.
     """
     consistency_code(consistency)
     return consistency == "eventual"

@@ -40,6 +40,7 @@ class ThreadConnection(Connection):
         threading.Thread(target=run, args=(None, steps), name=name, daemon=True).start()
 
     def call_soon(self, callback: Callable[[], object]) -> None:
+        """Call `callback` at once, in this thread. Do nothing in a forked child."""
         if self._forks == liveness.forks:
             callback()
 
@@ -73,7 +74,7 @@ class ThreadStream:
         self._call = stub(self._requests(connection, first), metadata=metadata)
 
     def _requests(self, connection: Connection, first: Any) -> Iterator[Any]:
-        """gRPC reads this in a thread of its own."""
+        """Yield the first request, then progress requests until `cancel`. gRPC reads this in a thread of its own."""
         yield first
         while not self._ended.wait(ask_interval(len(connection.feeds))):
             yield PROGRESS_REQUEST
@@ -124,7 +125,7 @@ class EtcdBackend(Backend):
         return LazyFeed(self._connection)
 
     def close(self) -> None:
-        """Calls under way raise Closed, or Unknown if they may have been applied. Idempotent."""
+        """Disconnect. Calls under way raise Closed, or Unknown if they may have been applied. Idempotent."""
         self._connection.close()
         self._connection.call_soon(self._keeper.changed.set)
 

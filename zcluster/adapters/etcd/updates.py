@@ -80,7 +80,7 @@ class UpdateQueues:
         self._waiting: dict[Target, list[Update]] = {}
 
     def add(self, update: Update) -> bool:
-        """Return True if the target has no writer: the caller must then have `take` called until it gives None."""
+        """Queue an update. Return True if its target has no writer: one must then `take` until that gives None."""
         with self._lock:
             needs_writer = update.target not in self._waiting
             self._waiting.setdefault(update.target, []).append(update)
@@ -95,6 +95,7 @@ class UpdateQueues:
             return is_idle
 
     def take(self, target: Target) -> Batch | None:
+        """Return the waiting updates, which can then no longer be withdrawn. None ends the writer's turn."""
         with self._lock:
             updates = [update for update in self._waiting.pop(target) if update.future.set_running_or_notify_cancel()]
             if not updates:

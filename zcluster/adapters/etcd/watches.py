@@ -39,7 +39,7 @@ class Feed:
         connection.spawn(self._run(), "zcluster-etcd-watch", on_cancel=lambda: self._deliver(Closed(CLOSED)))
 
     def stop(self) -> None:
-        """Any thread may call this."""
+        """End the feed and cancel its stream. Any thread may call this."""
         self._connection.call_soon(self._stop)
 
     def _stop(self) -> None:
@@ -68,6 +68,7 @@ class Feed:
             self._connection.feeds.discard(self)
 
     def _compacted(self) -> Steps[Error]:
+        """Return a Compacted error, with etcd's present revision if that can be read."""
         try:
             return Compacted((yield from self._connection.exchange(calls.revision(), REVISION_S)))
         except Error:
@@ -90,6 +91,7 @@ class Feed:
             stream.cancel()
 
     def _take(self, answer: Any) -> list[Any]:
+        """Return an answer's changes. If it has none, pass the revision that was reached on to the watch."""
         changes = self._progress.take(answer, time.monotonic())
         if not changes and (watch := self._watch()) is not None:
             watch.revision = self._progress.revision
@@ -110,6 +112,7 @@ class LazyFeed:
         self._stop: Callable[[], object] | None = None
 
     def request(self, reader: Reader) -> None:
+        """Ask for the next answer, which arrives at `reader.receive`. The first request starts the feed."""
         if self._feed is None:
             self._feed = Feed(reader, self._connection)
             self._stop = weakref.finalize(reader, self._feed.stop)

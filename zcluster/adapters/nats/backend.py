@@ -61,6 +61,7 @@ class NatsBackend(StreamBackend):
         return self._step(partial(self._jetstream.fetch, name, start, stream_id, wait, timeout_ns(timeout) / 1e9))
 
     def notify_of_record(self, name: str, offset: int, stream_id: int, receiver: Receiver) -> bool:
+        """Call `receiver.receive` once a fetch at `offset` may return a record or fail. It is held weakly."""
         waiting = self._connection.submit(partial(self._jetstream.await_record, name, offset, stream_id))
         reference, forks = weakref.ref(receiver), liveness.forks
 

@@ -86,6 +86,7 @@ class Connection:
     # -- for any thread -----------------------------------------------------------------------------------------------
     @shielded
     def run(self, work: Work[T]) -> T:
+        """Run a coroutine in the connection's loop, and block until its result. An interrupt cancels it."""
         future = self.submit(work)
         ended = Doorbell()
         future.add_done_callback(lambda _: ended.set())
@@ -125,6 +126,7 @@ class Connection:
 
     # -- in the connection's loop -------------------------------------------------------------------------------------
     async def _serve(self, started: Future[asyncio.AbstractEventLoop]) -> None:
+        """Keep the thread's loop running until `close`. Then cancel the calls in progress, and disconnect."""
         started.set_result(asyncio.get_running_loop())
         await self._stop.wait()
         while self._calls:  # repeated, because `asyncio.wait_for` can swallow a cancellation
@@ -182,6 +184,7 @@ class Connection:
         return NotRunning(f"cannot connect to NATS at {self.address.shown} ({reason}); check that it runs there")
 
     async def _connected(self) -> NatsClient:
+        """Return the connected client, reopening one that nats-py has closed. Raise NotDelivered if there is none."""
         async with self._reopening:
             if self._client.is_closed:  # nats-py gives up after an error message of the server
                 with suppress(NotRunning):

@@ -124,7 +124,7 @@ class Description(Reply):
         return self.config.get("num_replicas", 1) > 1 and not (self.cluster and self.cluster.leader)
 
     def info(self) -> StreamInfo | None:
-        """Return None if zcluster did not create the stream."""
+        """Return the description as a `StreamInfo`, or None if zcluster did not create the stream."""
         try:
             identity = msgspec.json.decode(self.config.get("description", ""), type=Identity)
         except msgspec.DecodeError:
@@ -210,6 +210,7 @@ def with_retention(config: dict[str, Any], change: RetentionChange) -> dict[str,
 
 
 def with_reservation(config: dict[str, Any], size_bytes: int) -> dict[str, Any]:
+    """Return a configuration with a size limit at which new messages are refused, and no old ones discarded."""
     return config | {"max_bytes": size_bytes, "discard": "new"}
 
 

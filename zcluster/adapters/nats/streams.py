@@ -285,6 +285,8 @@ class JetStream:
             raise
 
     def _drop_later(self, position: _Position, reading: asyncio.Task[list[Record]]) -> None:
+        """Forget a finished read that no call claims: after UNCLAIMED_S, or at once if it has failed."""
+
         def drop() -> None:
             if self._unclaimed.get(position) is reading:
                 del self._unclaimed[position]
@@ -364,8 +366,8 @@ class JetStream:
             changes: The call changes the stream. It is not repeated if it may have been carried out.
 
         Raises:
-            Timeout: The time limit has passed.
-            Unknown: The outcome of the write is unknown.
+            Timeout: No usable answer has come by `deadline`.
+            Unknown: A call that `changes` the stream was sent, but not answered.
         """
         payload = b"" if request is None else msgspec.json.encode(request)
         while True:
@@ -385,7 +387,7 @@ class JetStream:
         """Wait before another attempt.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The pause would last until `deadline` or beyond.
         """
         if time.monotonic() + seconds >= deadline:
             raise self._timeout(reason)

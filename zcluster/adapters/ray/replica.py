@@ -106,6 +106,7 @@ class RayReplica:
         return await self.call(method, args, kwargs, program, is_alone=True)
 
     def _refuses(self, program: str) -> bool:
+        """Return whether a call is handed back: any while draining, and that of another release once retired."""
         return self._is_draining or (self._earlier is not None and program != self._program)
 
     async def _run(self, method: str, function: Callable[[], Any]) -> Any:
@@ -144,6 +145,7 @@ class RayReplica:
         return [results[index] for index in range(len(items))]
 
     async def probe(self, question: Question) -> Reading:
+        """Answer the keeper with a reading. "retire" and "drain" also hand back waiting calls; see `Question`."""
         self._is_draining |= question == "drain"
         if question in ("retire", "drain"):
             if self._earlier is None:
@@ -177,6 +179,7 @@ class _Collector:
         self._task: asyncio.Task[None] | None = None
 
     async def answer(self, item: Item, is_alone: bool, is_refused: Callable[[], bool]) -> Any:
+        """Add an item to the next batch, and return its result, or HandedBack if the replica refuses it."""
         if is_refused():
             return HandedBack()
         result: asyncio.Future[Result] = asyncio.Future()
@@ -205,6 +208,7 @@ class _Collector:
             await asyncio.sleep(0)  # other calls get a turn, even if the method never awaits
 
     def _take_due(self) -> list[_Waiting]:
+        """Remove and return the next batch: a call that must run alone, or a full or overdue batch. Empty if none."""
         for index, call in enumerate(self._waiting):
             if call.is_alone:
                 return [self._waiting.pop(index)]

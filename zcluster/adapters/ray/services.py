@@ -123,6 +123,7 @@ class RayServiceCall(ResultFuture[Any], ActorFuture[Any], RoutedCall):
         attempt.add_done_callback(partial(callbacks().call, self._on_answer))
 
     def _on_answer(self, attempt: CallFuture[Any]) -> None:
+        """Settle the call with an attempt's outcome, or send it again if it was handed back or may be retried."""
         error, is_lost = attempt.exception(), attempt.is_lost
         with self.route.routes.lock:
             if is_lost or (error is None and isinstance(attempt.result(), HandedBack)):

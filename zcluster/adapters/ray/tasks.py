@@ -57,7 +57,7 @@ class SharedRay:
         """Initialize Ray unless the program has.
 
         Raises:
-            NotRunning: The cluster does not exist or is not running.
+            NotRunning: No Ray answers at the address.
             Conflict: If other clients use another Ray.
         """
         with self._lock:
@@ -75,7 +75,7 @@ class SharedRay:
             self._clients.add(client)
 
     def leave(self, client: RayAdapter) -> bool:
-        """Return whether Ray was shut down."""
+        """Remove a client, and shut Ray down if it was the last of those counted. Return whether Ray was shut down."""
         with self._lock:
             is_last = self._clients == {client}
             self._clients.discard(client)
@@ -132,6 +132,8 @@ class Collector:
             return [*self._single.copy(), *self._gathered]
 
     def _follow(self, reference: Any, done: Done) -> None:
+        """Report one task's outcome through a future of its own, outside the batches."""
+
         def report(ended: Future[Any]) -> None:
             self._single.discard(reference)
             if self._closed:  # the backend fails the future with Closed
@@ -207,6 +209,7 @@ class RayAdapter(TaskAdapter):
         return reference
 
     def _report(self, done: Done, large: Any, outcome: Outcome) -> None:
+        """Pass an outcome to `done` in the callback thread. An empty one means that Ray keeps it as `large`."""
         self.callbacks.call(done, Kept(OBJECT_STORE, large) if outcome == b"" else outcome)
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
@@ -222,6 +225,7 @@ class RayAdapter(TaskAdapter):
         return ray.put(value)
 
     def workers(self) -> int:
+        """Return the number of CPUs in Ray's cluster."""
         return int(ray.cluster_resources().get("CPU", 1))
 
     def actors(self) -> RayActors:
@@ -233,6 +237,7 @@ class RayAdapter(TaskAdapter):
             return self._actors
 
     def check_caller(self) -> None:
+        """Raise NotSupported inside a worker process of Ray."""
         if os.environ.get("RAY_JOB_ID") and ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
             raise NotSupported(
                 "a task on Ray cannot wait for other tasks, which would block its CPU; use ray.remote and ray.get"

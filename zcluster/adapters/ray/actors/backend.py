@@ -136,7 +136,7 @@ def _status_of_living(host: Any, unless: Identity | None = None) -> Status | Non
     """Return the status of a living actor. End one whose constructor has failed, `unless` it is the given one.
 
     Raises:
-        Timeout: The time limit has passed.
+        Timeout: The actor has not answered within ANSWER_S.
     """
     try:
         status = read_status(host, ANSWER_S)

@@ -70,6 +70,7 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
         self._is_withdrawn = False
 
     def lose(self, reason: str) -> None:
+        """Fail the call with ActorDied and set `is_lost`, unless it is done."""
         self.is_lost = not self.done()
         self.fail(ActorDied(reason))
 
@@ -162,7 +163,7 @@ class Channel:
         """Queue a call.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: An argument cannot be pickled.
         """
         return self.call_packed(pack(RAY, Method(method), args, kwargs), retries)
 
@@ -184,6 +185,7 @@ class Channel:
         return call
 
     def _prepare(self, call: CallFuture[Any], packed: Packed, input_failure: BaseException | None) -> None:
+        """Add the results of its inputs to a queued call, so that it can be sent. Fail it if an input has failed."""
         if input_failure is not None:
             call.fail(input_failure)
             return
@@ -216,7 +218,7 @@ class Channel:
                 self.mark_dead(f"cannot be reached: {type(error).__name__}: {error}")
 
     def _step(self, call: CallFuture[Any]) -> bool:
-        """Return whether the call has left the queue."""
+        """Send the first queued call, or ask the actor what must be known first. Return whether it leaves the queue."""
         if call.done():
             return True
         if not self._is_running:
@@ -236,6 +238,7 @@ class Channel:
         return False
 
     def _check_actor(self) -> None:
+        """Look the actor up, and ask for its status without waiting. Mark the channel dead if Ray has no such actor."""
         if self.host is None:
             self.host = find_host(self.identity.name_in_ray)
         if self.host is None:
@@ -257,6 +260,7 @@ class Channel:
             self.advance()
 
     def _has_answered(self, call: CallFuture[Any], answer: Future[bool]) -> None:
+        """Handle the answer to `Host.has`: once the previous call has arrived, the next may be sent."""
         with self._lock:
             self._is_asking = False
             if answer.exception() is not None:
@@ -266,6 +270,7 @@ class Channel:
             self.advance()
 
     def _call_answered(self, call: CallFuture[Any], answer: Future[bytes]) -> None:
+        """Settle a call with Ray's answer, or queue it again if the actor has died and retries are left."""
         error = answer.exception()
         is_death = isinstance(error, ray.exceptions.RayActorError)
         is_retried = is_death and call.retries > 0

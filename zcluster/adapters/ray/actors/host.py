@@ -106,6 +106,7 @@ class Host:
             del running, call, arguments
 
     def _construct(self, construction: bytes, values: tuple[Any, ...]) -> None:
+        """Construct the instance in this thread. An exception is stored, and becomes the outcome of every call."""
         self.thread = threading.current_thread()
         try:
             self.instance = load_call(construction, values)()
@@ -189,7 +190,7 @@ def read_status(host: Any, timeout_s: float | None = None) -> Status | None:
     """Return the status of a host, or None if it is gone.
 
     Raises:
-        TimeoutError: The time limit has passed.
+        TimeoutError: The host has not answered within `timeout_s`.
     """
     if host is None:
         return None
