@@ -37,7 +37,7 @@ def map_reduce(
     scratch: Where | None,
     progress: bool,
 ) -> MapReduceResult[Any, Any]:
-    """See `zcluster.api.Client.map_reduce`."""
+    """Check the arguments, run a job on `pool`, and return its result; see `zcluster.api.Client.map_reduce`."""
     if fold is not None and inputs is None:
         reducer, inputs = None, reducer
     _check_function("mapper", mapper)

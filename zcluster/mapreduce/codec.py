@@ -38,7 +38,7 @@ class Codec:
         """Pickle a value.
 
         Raises:
-            Unpicklable: A value cannot be pickled or unpickled.
+            Unpicklable: The value cannot be pickled.
         """
         try:
             data = pickle.dumps(value, 5)

@@ -28,7 +28,7 @@ def decompress(file: BinaryIO, path: str, compression: str, chunk_bytes: int) ->
     """Yield the content of a file in chunks of at least `chunk_bytes`, but for the last.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The file is truncated or damaged, or this Python lacks the module for its format.
     """
     try:
         module = importlib.import_module(compression)

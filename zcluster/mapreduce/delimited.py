@@ -159,7 +159,7 @@ def read_table(source: FileRange, options: Options) -> Table | None:
     """Read the layout from the top of a whole file. Return None if it has no rows.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The first row does not parse, the delimiter is ambiguous, or the file cannot be read.
     """
     above = options.skip or 0  # the number of lines above `lines`
     # A `tee` can be copied, so each delimiter is tried on the same lines without reading them again.

@@ -65,9 +65,9 @@ class Run:
 
     Raises:
         Conflict: The output exists.
-        StorageError: Stored data cannot be read or written.
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        StorageError: The scratch or staging directory cannot be created.
+        InvalidInput: There are too many partitions, or a path is empty or a URL.
+        WrongType: `output` or `scratch` is not a path.
     """
 
     def __init__(
@@ -137,8 +137,8 @@ class Run:
         """Publish the output directory, if there is one; see `Output.commit`.
 
         Raises:
-            Conflict: The request conflicts with the current state.
-            StorageError: Stored data cannot be read or written.
+            Conflict: The output directory has appeared since the run began.
+            StorageError: The part files cannot be moved or synced.
         """
         if self._output is not None:
             self._output.commit([part for _, part in sorted(self._parts.items())], suffix)
@@ -155,6 +155,7 @@ class Run:
             self._scratch.remove()
 
     def _run_all(self, calls: Iterable[_Call], total: int | None, step: str, collect: Collect) -> None:
+        """Run the calls, a few at a time, and pass each value to `collect`. After an error, cancel the rest."""
         in_flight: dict[TaskFuture[Outcome], tuple[int, _Call]] = {}
         in_flight_max = IN_FLIGHT_PER_WORKER * max(1, self._pool.backend.count_workers())
         done = 0
@@ -182,6 +183,7 @@ class Run:
                     future.cancel(running=True)
 
     def _accept(self, future: TaskFuture[Outcome], number: int, call: _Call) -> Any:
+        """Record the files and classes of a finished task, and return its value. Raise its error if it has failed."""
         try:
             outcome = future.result()
         except (WorkerDied, TaskTimeout) as error:
@@ -203,7 +205,7 @@ def _wait_for_one(futures: list[TaskFuture[Outcome]]) -> None:
 
 
 def _absolute(name: str, path: Where) -> Path:
-    """Workers may have another current directory."""
+    """Check a directory argument and make it absolute, because workers may have another current directory."""
     if not isinstance(path, str | os.PathLike):
         raise WrongType(f"{name} must be the path of a directory, not {path!r}")
     if not os.fspath(path) or "://" in os.fspath(path):

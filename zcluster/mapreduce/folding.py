@@ -20,7 +20,7 @@ def fold_values(fold: Fold, values: Sequence[Any]) -> Any:
     """Fold at least one value, keeping their order. `fold` may change them.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: `fold` has returned None for a mutable value, as `list.extend` does.
         Exception: `fold` has raised it.
     """
     while len(values) > FAN_IN and type(values) is list:
@@ -44,7 +44,7 @@ def check_associative(fold: Fold, x: Any, y: Any) -> None:
     That exposes a counter such as `lambda count, _: count + 1`, and a mean of two.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The two ways give different results.
     """
     if not _numbers(x) or not _numbers(y):
         return
@@ -68,6 +68,7 @@ def _numbers(value: Any) -> tuple[float, ...]:
 
 
 def _differ(left: float, right: float, inputs: tuple[float, ...]) -> bool:
+    """Return whether two results differ by more than rounding. Two results that are both inputs never do."""
     if left in inputs and right in inputs:  # the fold may choose one at random
         return False
     if type(left) is int and type(right) is int:

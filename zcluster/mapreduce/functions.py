@@ -338,6 +338,7 @@ def _combine_in_parts(combine: Reducer, key: Any, values: list[Any], codec: Code
 
 
 def _check_pairs(pairs: Any) -> None:
+    """Raise WrongType unless what the mapper has returned can be an iterable of pairs. It is not consumed."""
     if isinstance(pairs, tuple) and len(pairs) == 2:  # ((x, y), (sum, count)) could be one pair or two
         raise WrongType(
             f"the mapper returned the tuple {short_repr(pairs)}; write `yield key, value`, or return a list of pairs"

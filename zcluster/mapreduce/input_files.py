@@ -184,6 +184,7 @@ class InputFile(NamedTuple):
                 yield chunk
 
     def _check_unchanged(self, descriptor: int) -> None:
+        """Raise InvalidInput if the file has changed since the snapshot. An uncompressed file may have grown."""
         status = os.fstat(descriptor)
         if (status.st_size, status.st_mtime_ns) == (self.size, self.modified_ns):
             return

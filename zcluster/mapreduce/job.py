@@ -70,7 +70,7 @@ class Layout(NamedTuple):
         """Check that this process can use the directories.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The scratch or staging directory is missing, or this process cannot write to it.
         """
         for kind, path in (("scratch", self.results), ("output", self.staging)):
             if path is not None and not os.access(path, os.W_OK | os.X_OK):
@@ -137,6 +137,7 @@ class Task:
             self._spills.append(path.name)
 
     def run(self, step: Callable[[Any, Task], Any], source: Any, is_last: bool) -> Outcome:
+        """Run the job's step on `source`, with a part file if it `is_last`. If it fails, remove the files it made."""
         self.check()
         part = None
         try:

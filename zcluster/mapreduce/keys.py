@@ -33,7 +33,7 @@ def encode_key(key: Any) -> bytes:
     """Encode a key. A string is its UTF-8; everything else starts with 0xff, which UTF-8 lacks.
 
     Raises:
-        WrongType: A value has the wrong type.
+        WrongType: The key or a part of it is mutable, or its class has an unknown `==`.
     """
     kind = type(key)
     if kind is str:

@@ -57,7 +57,7 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
 
     Raises:
         InvalidInput: A path or pattern matches no file, or the encoding is unknown.
-        WrongType: A value has the wrong type.
+        WrongType: An argument is an open file, or anything else that is not a path.
     """
     return choose_files("lines()", paths, encoding, errors)
 
@@ -66,8 +66,8 @@ def choose_files(caller: str, paths: Sequence[PathName | Iterable[PathName]], en
     """Check the arguments that `lines` and `rows` share, and find the files.
 
     Raises:
-        InvalidInput: The input is invalid.
-        WrongType: A value has the wrong type.
+        InvalidInput: There is no path, a path matches no file, or `encoding` or `errors` is unknown.
+        WrongType: An entry of `paths` is an open file, or anything else that is not a path.
     """
     if any(hasattr(each, "readline") for each in paths):
         raise WrongType(f"{caller} takes the path of a file, not the open file")
@@ -125,7 +125,7 @@ class Lines:
         """The estimated number of bytes to read, in the unit of `splits`.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: A file cannot be read, or has an unsupported format.
         """
         return sum(each.size for each in self.files())
 
@@ -262,7 +262,7 @@ class FileRange(NamedTuple):
         """Yield the decoded lines.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: A line does not decode, or the file has changed or cannot be read.
         """
         count = 0
         try:
@@ -285,7 +285,7 @@ class FileRange(NamedTuple):
         """Yield blocks of whole lines, each ending in LF, undecoded. UTF-16 and UTF-32 are converted to UTF-8.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The file has changed or cannot be read, or its conversion to UTF-8 fails.
         """
         count = 0
         try:

@@ -25,7 +25,7 @@ class Output:
 
     Raises:
         Conflict: The directory exists.
-        StorageError: Stored data cannot be read or written.
+        StorageError: The staging directory cannot be created.
     """
 
     def __init__(self, path: Path) -> None:
@@ -38,8 +38,8 @@ class Output:
         """Publish these synced files as part-00000 and so on, followed by `suffix`.
 
         Raises:
-            Conflict: The request conflicts with the current state.
-            StorageError: Stored data cannot be read or written.
+            Conflict: The output directory has appeared in the meantime, and is not empty.
+            StorageError: The files cannot be moved or synced.
         """
         whole = self.staging.path / "whole"
         with files.reporting("create", self.path):

@@ -64,7 +64,7 @@ def rows(
 
     Raises:
         InvalidInput: A path or pattern matches no file, or an argument has a wrong value.
-        WrongType: A value has the wrong type.
+        WrongType: A path, `columns`, `comment`, `quoted` or `drop_totals` has the wrong type.
     """
     if delimiter is not None and (not isinstance(delimiter, str) or len(delimiter) != 1 or delimiter in '"\r\n'):
         raise InvalidInput(f"delimiter must be one character other than a quote or a line end, not {delimiter!r}")
@@ -134,7 +134,7 @@ class Rows:
         """The estimated number of bytes to read, in the unit of `splits`.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: A file cannot be read, or has an unsupported format.
         """
         return self._lines.size
 
@@ -308,7 +308,7 @@ def _parse_leniently(line: str, source: FileRange, index: int) -> Row:
     """Accept what Python's `json` writes beyond the standard, such as NaN.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The line is not valid JSON, or not an object.
     """
     try:
         value = json.loads(line)

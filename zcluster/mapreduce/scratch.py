@@ -50,7 +50,7 @@ class Scratch:
     """A new private directory in `place`.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: The directory cannot be created, or its guard cannot be started.
     """
 
     def __init__(self, place: Path) -> None:

@@ -56,7 +56,7 @@ class StreamingJob(Job):
     """A job whose steps are commands; a step without one passes its records on.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A command cannot be parsed, or a property has a value that is not supported.
     """
 
     surroundings: Surroundings

@@ -84,6 +84,7 @@ class KeyFields(NamedTuple):
     separator: bytes
 
     def select(self, record: Record) -> bytes:
+        """Return the joined parts of a record's key, which choose its partition."""
         return b"".join([part.cut(record[0], self.separator) for part in self.parts])
 
     def order(self, record: Record) -> list[Any]:
@@ -94,7 +95,7 @@ def parse_key_fields(options: str, separator: bytes) -> KeyFields:
     """Parse options like those of sort(1): `-k2,2nr -k1.3`, `-n`, `-r`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: An option is not of these forms.
     """
     parts = []
     common_flags = ""

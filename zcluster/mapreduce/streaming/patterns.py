@@ -23,7 +23,7 @@ def find_inputs(argument: str) -> list[str]:
     """Return the files of one --input. The name of an existing file is not a pattern.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A pattern matches no file, is not a local path, or has a backslash in brackets.
     """
     if os.path.lexists(argument):
         return find_files(argument)

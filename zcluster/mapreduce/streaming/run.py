@@ -82,7 +82,7 @@ class Plan:
     """A request that has been checked as far as is possible without a cluster.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A property, a command, a shipped file, an input or the output path is unusable.
     """
 
     def __init__(self, request: Request) -> None:
@@ -102,9 +102,9 @@ class Plan:
 
         Raises:
             JobFailed: A script failed.
-            InvalidInput: The input is invalid.
+            InvalidInput: A program cannot be executed, or an input or an archive cannot be read.
             Conflict: The output exists.
-            StorageError: Stored data cannot be read or written.
+            StorageError: The scratch or output files cannot be written or read.
             WorkerDied: The worker process died.
         """
         job = self._job

@@ -50,7 +50,7 @@ class Command(NamedTuple):
             hint: advice for a program that is missing.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The program is missing or not executable, or its first line would keep it from starting.
         """
         name = self.words[0]
         local = directory / name
@@ -98,7 +98,7 @@ def parse_command(role: str, text: str) -> Command:
     """Split a command at spaces outside quotes. As in Hadoop, nothing else is special.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The command is empty, has an unclosed quote, or uses shell syntax.
     """
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace_split, lexer.escape, lexer.commenters = True, "", ""
@@ -140,6 +140,7 @@ class Messages:
         return omitted + _decode(self._tail).rstrip()
 
     def add(self, lines: Iterable[bytes]) -> None:
+        """Take lines of standard error: apply the counter and status reports, and keep the end of the other lines."""
         others = [self._tail]
         for line in lines:
             report = line[len(self._prefix) :] if line.startswith(self._prefix) else b""
@@ -261,6 +262,7 @@ class Launcher(NamedTuple):
         return code < 0 or (code > 0 and self.exit_is_failure)
 
     def _judge(self, command: Command, code: int) -> None:
+        """Raise JobFailed, with the script's standard error, if its exit code counts as a failure."""
         if not self._is_failure(code):
             return
         ending = f"exited with code {code}" if code > 0 else f"was killed by signal {-code} ({signal.strsignal(-code)})"

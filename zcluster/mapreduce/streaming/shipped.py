@@ -30,7 +30,7 @@ def choose_shipped(files: Iterable[str], archives: Iterable[str]) -> dict[str, S
     """Return the sources by their names in the working directory. Each argument is PATH[#NAME][,PATH[#NAME]...].
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A source is unreadable, a NAME is not a plain file name, or two sources have the same name.
     """
     chosen: dict[str, Shipped] = {}
     for arguments, is_archive in ((files, False), (archives, True)):
@@ -63,8 +63,8 @@ def stage(shipped: dict[str, Shipped], directory: Path) -> None:
     """Create a directory with these files and the unpacked archives.
 
     Raises:
-        InvalidInput: The input is invalid.
-        StorageError: Stored data cannot be read or written.
+        InvalidInput: An archive cannot be unpacked.
+        StorageError: The directory or a file in it cannot be created.
     """
     with reporting("create", directory):
         directory.mkdir()
