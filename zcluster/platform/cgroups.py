@@ -75,6 +75,7 @@ def oom_counters(root: Path, pid: int) -> Iterator[Path]:
 
 
 def read_kills(counter: Path) -> int | None:
+    """Return the number of OOM kills in a file from `oom_counters`, or None if it has no such count."""
     with suppress(OSError):
         for line in counter.read_text().splitlines():
             if line.startswith("oom_kill "):

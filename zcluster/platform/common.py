@@ -150,7 +150,7 @@ def unread_bytes(write_end: int) -> int:
     """Return the number of bytes that have been written to a pipe and not read yet.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The descriptor is not an open pipe.
     """
     if sys.platform == "darwin":  # there FIONREAD counts only at the other end
         return os.fstat(write_end).st_size
@@ -182,7 +182,7 @@ def pid_namespace() -> str:
 
 
 def judge_life(read_stat: Callable[[int], Stat | None], pid: int, ticks: int | None, namespace: str | None) -> Life:
-    """Implement `life` with a mode's `read_stat`."""
+    """Return whether a process is alive, dead or hidden. Each mode's `life` calls this with its own `read_stat`."""
     if namespace is not None and namespace != pid_namespace():
         return Life.UNKNOWN
     try:

@@ -22,7 +22,7 @@ def open_epoll() -> Poller:
     """Return an epoll object whose `poll` lets the program's other threads run.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: gevent is not loaded, so another library has removed `select.epoll`.
     """
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None:
@@ -32,6 +32,7 @@ def open_epoll() -> Poller:
 
 
 def removed(name: str) -> NotSupported:
+    """Return the error for a program that has removed `select.<name>`."""
     return NotSupported(
         f"zcluster needs select.{name}, which this program has removed, as eventlet.monkey_patch() does. "
         "Use gevent (gunicorn -k gevent), threads (gunicorn -k gthread) or asyncio instead"
@@ -47,6 +48,7 @@ class _GreenEpoll:
         self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
 
     def poll(self, timeout_s: float | None, events_max: int = -1) -> list[tuple[int, int]]:
+        """Wait through gevent, and return the events. A greenlet that has survived a fork blocks for ever."""
         if timeout_s is None or timeout_s > 0:
             waiting = self._new_poll()
             waiting.register(self._epoll.fileno(), select.POLLIN)

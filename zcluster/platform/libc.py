@@ -17,6 +17,8 @@ _library: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def spawn_session(command: list[str], environment: Mapping[str, str], actions: Sequence[tuple[Any, ...]]) -> int:
+    """Start a program in a new session with default signals, through posix_spawn(3), and return its pid."""
+
     def check(code: int) -> None:
         if code:
             raise OSError(code, os.strerror(code), command[0])

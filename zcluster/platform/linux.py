@@ -135,6 +135,7 @@ def root_directory(pid: int) -> str:
 
 
 def open_file(pid: int, descriptor: int) -> str:
+    """Return a path that leads to the file behind a descriptor of a process. Nothing is opened."""
     return f"/proc/{pid}/fd/{descriptor}"
 
 
@@ -177,6 +178,7 @@ class StopProbe:
 
 # -- exits and signals ------------------------------------------------------------------------------------------------
 def open_process(pid: int) -> int:
+    """Return a pidfd, which becomes readable when the process has exited. The caller closes it."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _call("syscall", _PIDFD_OPEN, pid, 0)
@@ -194,6 +196,7 @@ def signal_process(process: int, number: int) -> None:
 
 
 def child_has_exited(pid: int, *, wait: bool = False) -> bool:
+    """Return whether a child has exited, without reaping it. With `wait`, block until it has."""
     return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | (0 if wait else os.WNOHANG)) is not None
 
 
@@ -207,6 +210,7 @@ def signal_at_parent_death(number: int) -> None:
 
 
 def wait_signal(numbers: Collection[int]) -> tuple[int, bool]:
+    """Wait for one of some blocked signals. Return its number, and whether the kernel (the terminal) has sent it."""
     received = signal.sigwaitinfo(numbers)
     return received.si_signo, received.si_code == _SI_KERNEL
 
@@ -222,6 +226,7 @@ class Descendants:
             _call("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
     def strays(self) -> list[psutil.Process]:
+        """Return no processes: a subreaper finds all its descendants by following children."""
         return []
 
 
@@ -321,6 +326,7 @@ def sync_data(file: int) -> None:
 
 
 def exchange(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> None:
+    """Swap two names of one file system atomically."""
     at_current_directory, rename_exchange = -100, 2
     paths = at_current_directory, os.fsencode(one), at_current_directory, os.fsencode(other)
     try:
@@ -330,6 +336,7 @@ def exchange(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> None
 
 
 def check_unshared(file: int) -> None:
+    """Raise OSError unless this descriptor is certainly the only use of its file."""
     # The kernel grants a write lease only to the file's sole user. SIGURG is ignored; the default would kill us.
     fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
     fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
@@ -349,6 +356,7 @@ class Marks:
         self._control(_F_OFD_SETLK, fcntl.F_UNLCK, mark)
 
     def is_set(self, mark: int) -> bool:
+        """Return whether another holder, in either mode, has this mark."""
         if _FLOCK.unpack(self._control(_F_OFD_GETLK, fcntl.F_WRLCK, mark))[0] != fcntl.F_UNLCK:
             return True
         if not os.access(common.MARK_FILES, os.F_OK, dir_fd=self._descriptor):

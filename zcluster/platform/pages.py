@@ -59,7 +59,7 @@ class Pages:
         """Protect the pages from `start` to `end`.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The kernel refuses to register or protect the range.
         """
         self._descriptors, self._start, self._end = descriptors, start, end
         self._written = False
@@ -75,6 +75,7 @@ class Pages:
         return [one for one in _protected if one is not self and one._start < self._end and self._start < one._end]
 
     def _scan(self, flags: int, limit: int) -> int:
+        """Count the ranges of written pages, up to `limit`. With _PROTECT_MATCHING, protect all of them instead."""
         region = (ctypes.c_uint64 * 3)()
         output = (ctypes.addressof(region) if limit else 0, limit, limit)
         where = (flags | _FAIL_IF_UNREGISTERED, self._start, self._end, 0)

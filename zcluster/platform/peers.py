@@ -29,7 +29,7 @@ def message_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets that keep the boundaries of messages.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The sockets cannot be created.
     """
     if not PORTABLE:
         return socket.socketpair(socket.AF_UNIX, SOCK_SEQPACKET)
@@ -48,7 +48,7 @@ def listen(address: str, *, stream: bool = False) -> socket.socket:
     """Return a socket that listens at a `new_address` or a path, for messages or a `stream`.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The socket cannot be created or bound, for example because the address is in use or too long.
     """
     with ExitStack() as on_error:
         listener: socket.socket
@@ -94,7 +94,7 @@ def accept(listener: socket.socket, *, any_user: bool = False) -> socket.socket 
     `any_user` is for a socket file, whose permissions have decided already.
 
     Raises:
-        OSError: A system call failed.
+        OSError: No connection can be accepted. It is BlockingIOError if a non-blocking listener has none.
     """
     peer, _ = listener.accept()
     if not any_user and not _is_same_user(peer):
@@ -109,7 +109,7 @@ def connect(address: str, *, stream: bool = False) -> socket.socket:
     """Connect to a `new_address` or a path.
 
     Raises:
-        OSError: A system call failed. Also raised if another user listens there.
+        OSError: The address accepts no connection, or another user listens there.
     """
     try:
         return _connect(address, stream, portable=PORTABLE)
@@ -131,7 +131,7 @@ def connect_file(path: str) -> socket.socket:
     """Connect a stream to a socket file in a trusted directory, whichever user listens.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file is missing, not accessible, or has no listener.
     """
     return _connect(path, True, portable=False, any_user=True)
 
@@ -159,6 +159,7 @@ def _kind(stream: bool) -> int:
 
 
 def _with_messages(connection: socket.socket) -> socket.socket:
+    """Return the socket as one that keeps message boundaries: itself, or a `MessageSocket` that takes it over."""
     if connection.type == SOCK_SEQPACKET:
         return connection
     from zcluster.platform.portable.sockets import MessageSocket
@@ -168,6 +169,7 @@ def _with_messages(connection: socket.socket) -> socket.socket:
 
 
 def _never_signal(connection: socket.socket) -> None:
+    """On macOS, keep a write to a closed connection from raising SIGPIPE."""
     if sys.platform == "darwin":
         try:
             connection.setsockopt(socket.SOL_SOCKET, _SO_NOSIGPIPE, 1)

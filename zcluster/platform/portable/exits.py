@@ -64,10 +64,10 @@ class _Watcher:
         self.is_running = False
 
     def start(self) -> None:
-        """Needs the lock.
+        """Start the watching thread, with all signals blocked, unless it runs. Needs the lock.
 
         Raises:
-            OSError: A system call failed.
+            OSError: No thread can be started.
         """
         if self.is_running:
             return
@@ -94,11 +94,13 @@ class _Watcher:
                     return
 
     def _look_at_parent(self) -> None:
+        """Send this process the signal of `signal_at_parent_death`, once, if its parent has changed."""
         if self.parent_signal and os.getppid() != self.parent:
             number, self.parent_signal = self.parent_signal, 0
             os.kill(os.getpid(), number)
 
     def _look(self, poller: select.poll, *, thorough: bool) -> None:
+        """Close this thread's end for each process that has exited, and for each watch that its caller has closed."""
         if not self.by_own_end:
             return
         for end in self.by_own_end:
@@ -121,6 +123,7 @@ class _Watcher:
 
 
 def _is_free(pid: int) -> bool:
+    """Return whether no process, not even a zombie, has this id."""
     try:
         os.kill(pid, 0)
     except OSError as error:
@@ -188,7 +191,7 @@ def signal_process(process: int, number: int) -> None:
     """Send a signal to a process from `open_process`, and never to a successor with its id.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The process has exited (ProcessLookupError), or may not be signalled.
     """
     if has_exited(process):
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))

@@ -37,7 +37,7 @@ def memory_file(name: str) -> int:
     """Return a new file without a name, which stays in memory if possible. `name` is for debugging.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be created.
     """
     return _temporary_file(0o600)
 
@@ -46,7 +46,7 @@ def unnamed_file(directory: str | os.PathLike[str]) -> int:
     """Return a new file without a name, on the file system of a directory.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be created there.
     """
     return _create_unlinked(directory, 0o600)
 
@@ -64,7 +64,7 @@ def reserve(file: int, size_bytes: int) -> None:
     """Allocate the space of an empty file.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The space cannot be allocated, as on a full disk.
     """
     zeros, done = memoryview(bytes(min(size_bytes, _ZEROS_BYTES))), 0
     while done < size_bytes:
@@ -75,7 +75,7 @@ def sync(file: int) -> None:
     """Make a file or a directory durable, even against a loss of power.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The sync has failed, so the data may be lost.
     """
     if sys.platform == "darwin":  # there fsync(2) leaves the data in the drive's cache
         try:
@@ -126,7 +126,7 @@ class Marks:
     one file locked with flock(2), and a mark is a hard link to it: `marks/MARK.HOLDER`.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory cannot be opened.
     """
 
     def __init__(self, directory: str) -> None:
@@ -138,6 +138,7 @@ class Marks:
         return f"{MARK_FILES}/{mark}.{self._name}"
 
     def _hold(self) -> None:
+        """Create and lock this holder's file, after removing the files of dead holders."""
         with suppress(FileExistsError):
             os.mkdir(MARK_FILES, dir_fd=self._directory)
         _remove_unheld(self._directory)
@@ -194,6 +195,7 @@ def _names(directory: int) -> list[str]:
 
 
 def _is_held(directory: int, name: str, *, or_remove: bool = False) -> bool:
+    """Return whether a holder has this file locked. `or_remove`: remove the file if none has."""
     path = f"{MARK_FILES}/{name}"
     with suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY, dir_fd=directory), "rb", buffering=0) as file:
         try:

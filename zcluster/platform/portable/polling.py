@@ -102,6 +102,7 @@ class _Poller:
         self._announce()  # poll(2) keeps a file open while it waits for it
 
     def _announce(self) -> None:
+        """Wake the thread that waits in this poller, or in one that contains it, to take up the changed set."""
         if self._is_waiting:
             self._changed.set()
         for outer in self._outer:
@@ -135,6 +136,7 @@ class _Poller:
             pause_s = min(1.2 * pause_s, _GREEN_PAUSE_S_MAX)
 
     def _wait(self, timeout_ms: int | None) -> list[tuple[int, int]]:
+        """Call poll(2) once, and return the ready descriptors. A nested poller is reported under its `fileno`."""
         poller = _system_poll()
         owners: dict[int, _Poller] = {}
         for fd, mask in self._masks.copy().items():
@@ -177,7 +179,7 @@ def open_poller() -> Poller:
     """Return a poller whose `poll` lets the program's other threads and greenlets run.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: The program has removed `select.poll`, as eventlet does.
     """
     if not hasattr(select, "poll"):
         from zcluster.platform.green import removed
@@ -190,7 +192,7 @@ def datagram_socket() -> socket:
     """Return a Unix datagram socket that does not block.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The socket cannot be created.
     """
     created = socket(AF_UNIX, SOCK_DGRAM)
     created.setblocking(False)
@@ -201,7 +203,7 @@ def datagram_socket() -> socket:
 
 
 def grow_pipe(pipe: int, size_bytes: int) -> None:
-    """Let a pipe hold this much, if the system allows it."""
+    """Let a pipe hold this much, if the system allows it. In portable mode this does nothing."""
 
 
 def pipe_bytes_max(pipe: int) -> int:

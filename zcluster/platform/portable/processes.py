@@ -96,6 +96,7 @@ def life(pid: int, start_ticks: int | None = None, namespace: str | None = None)
 
 
 def _ask(pid: int, question: Callable[[psutil.Process], _T], unknown: _T) -> _T:
+    """Return `question(process)` for the process with this id, or `unknown` if it is gone or hidden."""
     import psutil
 
     try:

@@ -128,6 +128,7 @@ class Listener(socket.socket):
     pid = 0
 
     def hand_over(self, pid: int) -> None:
+        """Make the process `pid` the owner of the socket file, which then outlasts this process's `close`."""
         with suppress(FileNotFoundError):
             os.rename(_note_of(self.path, self.pid), _note_of(self.path, pid))
         self.pid = pid
@@ -167,7 +168,7 @@ def bind(listener: Listener, address: str) -> None:
     """Bind to the file of an abstract address, and remove the files of dead processes.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory is not private, or the socket file cannot be created.
     """
     with suppress(FileExistsError):
         os.mkdir(_directory(), 0o700)
@@ -179,6 +180,7 @@ def bind(listener: Listener, address: str) -> None:
 
 
 def _sweep(*, own: bool = False) -> None:
+    """Remove the socket files of dead processes, or with `own` those of this process instead."""
     directory = _directory()
     with suppress(FileNotFoundError, PermissionError):
         for note in os.listdir(directory):
