@@ -94,7 +94,7 @@ def _open(snapshot: Snapshot) -> int:
     """Return a new descriptor, from INHERITED_MIN on, of a file that holds the snapshot.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be written, or no descriptor is free.
     """
     if snapshot.file is not None:
         descriptor, status = snapshot.file
