@@ -197,7 +197,7 @@ class Fleet:
 
         Raises:
             Error: The job runner cannot be started.
-            OSError: A system call failed.
+            OSError: The system cannot create the process, or its Python or its log cannot be opened.
         """
         child = Child(deployment.name, JOBS, None, deployment)
         self.start(child, now)
@@ -212,6 +212,7 @@ class Fleet:
         self._retire_undeployed()
 
     def _retire_undeployed(self) -> None:
+        """Tell each job runner without a deployment to finish its jobs and exit. Drop its slot if it is empty."""
         for child in self.job_runners():
             if child.deployment in self.deployments:
                 continue
@@ -242,10 +243,10 @@ class Fleet:
         return child.kind == "worker" and int(child.name.rpartition(".w")[2]) > self.spec.settings.workers
 
     def resolve(self, targets: Iterable[str]) -> list[Child]:
-        """The children that names stand for: a node's name for all of the node.
+        """Return the children with these names. A node's name stands for its replica and its workers.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The cluster has no process with one of the names.
         """
         found: dict[str, Child] = {}
         for target in targets:
@@ -261,6 +262,7 @@ class Fleet:
         return child.failure is None and self._is_desired(child)
 
     def _is_desired(self, child: Child) -> bool:
+        """Whether the settings, the deployments and the user's commands ask for this child, even if it has failed."""
         if self.closing or self.is_surplus(child):
             return False
         if child.kind == JOBS:
@@ -270,10 +272,12 @@ class Fleet:
         return child.node is None or (child.node not in self.desired.down and child.node not in self.desired.paused)
 
     def living(self) -> list[Child]:
+        """Return the children that have a process, including one that has exited and is not collected yet."""
         return [c for c in self.children.values() if c.process is not None]
 
     # -- desired state ------------------------------------------------------------------------------------------------
     def _read_desired(self) -> DesiredState:
+        """Load the saved desired state, without the entries of removed nodes. One from an earlier boot is ignored."""
         path = self.spec.path / "run" / "wishes"
         try:
             desired = msgspec.json.decode(path.read_bytes(), type=DesiredState)
@@ -289,18 +293,20 @@ class Fleet:
         return desired
 
     def want_down(self, nodes: Iterable[str], reason: str) -> None:
+        """Record that these nodes must not be restarted, and no longer count as paused. No signal is sent."""
         for node in nodes:
             self.desired.down[node] = Down(reason, time.time_ns() // MS)
             self.desired.paused.discard(node)
         self.save_desired()
 
     def want_up(self, nodes: Iterable[str]) -> None:
+        """Clear the record that keeps these nodes down. `start_due` starts their processes."""
         for node in nodes:
             self.desired.down.pop(node, None)
         self.save_desired()
 
     def want_paused(self, nodes: Iterable[str], *, paused: bool) -> None:
-        """Note that a process should stay paused, unless it is about to end: then it only stays down."""
+        """Record or clear that these nodes are paused; no signal is sent. A node that is kept down is not marked."""
         for node in nodes:
             (self.desired.paused.add if paused and node not in self.desired.down else self.desired.paused.discard)(node)
         self.save_desired()
@@ -315,7 +321,7 @@ class Fleet:
         return system.log_path(self.spec.path, child.name)
 
     def start(self, child: Child, now: int) -> None:
-        """Fill an empty slot.
+        """Start the process of a child that has none, and write its run file.
 
         Raises:
             OSError: No processes or memory left.
@@ -463,7 +469,11 @@ class Fleet:
                 self.ask_to_stop(router, now + SECOND)
 
     def _collect_reporter(self, child: Child) -> None:
-        """Finish `collect` for a job runner or the gateway."""
+        """Finish `collect` for a job runner or the gateway.
+
+        Its last report is kept in memory, and the file is removed. A job runner that is not deployed loses its slot.
+        During a shutdown, this exit may allow the remaining processes to be stopped.
+        """
         if not self.displaced:
             child.report = deployments.read_report(self.spec.path, child.name)
             with suppress(OSError):
@@ -478,7 +488,7 @@ class Fleet:
         return run_files.log_tail(log, 2) if _size_of(log) != child.log_bytes else ""
 
     def start_due(self, now: int) -> list[Child]:
-        """Fill every empty slot that should be filled and whose pause is over."""
+        """Start each wanted child that has no process and whose restart delay has passed. Return those started."""
         self._look_for_room(now)
         started = []
         for child in self.children.values():
@@ -513,7 +523,11 @@ class Fleet:
         return self.spec.data_directory(child.name) if child.kind == "replica" else self.spec.path / "run"
 
     def ask_to_stop(self, child: Child, kill_at: int | None, number: int = signal.SIGTERM) -> None:
-        """SIGTERM, and SIGKILL at `kill_at`, if ever. A paused process is continued: it could not stop otherwise."""
+        """Send a child the signal `number`, and schedule SIGKILL for the monotonic time `kill_at`; None means never.
+
+        The deployments' extra grace period is added for a child that may be running jobs. A paused process is
+        continued, because it could not stop otherwise.
+        """
         if child.process is not None:
             child.asked_to_die = True
             # In `stop_all`, the job runners have given their jobs the grace period before any worker is stopped.
@@ -573,6 +587,7 @@ class Fleet:
 
     # -- telling ------------------------------------------------------------------------------------------------------
     def error_path(self, node: str) -> Path:
+        """Return the file in which a replica leaves the reason why it cannot run."""
         return self.spec.path / "run" / f"{node}.error"
 
     def error_text(self, node: str) -> str | None:

@@ -59,7 +59,7 @@ class Deployer:
         Raises:
             Conflict: Another deploy is under way.
             Error: The job runner cannot be started.
-            OSError: A system call failed.
+            OSError: The system cannot create the process, or its Python or its log cannot be opened.
         """
         self._require_idle()
         # Naming no Python lets the job runner follow the cluster to another installation.
@@ -78,7 +78,7 @@ class Deployer:
         Raises:
             InvalidInput: A module is not deployed.
             Conflict: A deploy is under way.
-            OSError: A system call failed.
+            OSError: `deployments.json` cannot be written.
         """
         self._require_idle()
         known = (*self._fleet.deployments, *deployments.read_inactive(self._fleet.spec.path))
@@ -111,6 +111,7 @@ class Deployer:
         self._candidate = None
 
     def _require_idle(self) -> None:
+        """Finish the previous deploy if its outcome is known, and raise `Conflict` if it is still under way."""
         self.turn()
         if self._candidate is not None:
             module = self._candidate.deployment.module
@@ -145,8 +146,8 @@ class Deployer:
         """Make the candidate the deployed job runner, and return the reply.
 
         Raises:
-            Conflict: The request conflicts with the current state.
-            OSError: A system call failed.
+            Conflict: Another deployed module has one of its services or consumers.
+            OSError: `deployments.json` cannot be written.
         """
         declared = Declared(functions=report.functions, services=report.services, consumers=report.consumers)
         new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS, declared=declared)
@@ -168,7 +169,7 @@ class Deployer:
                 )
 
     def _replace(self, modules: list[str], new: Iterable[Deployment]) -> list[int]:
-        """Replace the deployments of these modules, and apply that.
+        """Save `new` in place of the deployments of these modules, and tell their old job runners to retire.
 
         Returns:
             The pids of the runners that retire.

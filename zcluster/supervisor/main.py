@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 
 class Supervisor:
-    """The loop. `fleet` knows the children; this decides when to act."""
+    """The supervisor's event loop. `fleet` holds the child processes; this class decides when to act on them."""
 
     def __init__(self, spec: ClusterSpec, *, owner: str | None, commands: Commands, lock: int) -> None:
         self.spec = spec
@@ -92,7 +92,10 @@ class Supervisor:
         self.start_due()
 
     def open_control(self) -> None:
-        """Bind the control socket.
+        """Bind the control socket, and create the objects that handle its requests.
+
+        Adopted processes whose sockets or Python have been removed are then replaced. For a new cluster, this also
+        opens the connections that `check_creation` uses.
 
         Raises:
             zmq.ZMQError: A ZeroMQ call failed.
@@ -116,6 +119,7 @@ class Supervisor:
             self._creation = Connections(self.spec, names, context=requests.context)
 
     def close(self) -> None:
+        """Close the supervisor's own sockets and its event log. The children are not affected."""
         signal.set_wakeup_fd(-1)
         if self._creation is not None:
             self._creation.close()
@@ -130,7 +134,7 @@ class Supervisor:
                 self.fleet.kill(child, signal.SIGKILL)
 
     def _on_signal(self, number: int, frame: object) -> None:
-        """The wakeup descriptor has the number; the loop acts on it."""
+        """Do nothing. Python writes the signal's number to the wakeup pipe, where `turn` reads it."""
 
     def abandon(self) -> None:
         """Kill all processes, because the cluster's owner has exited."""
@@ -166,13 +170,14 @@ class Supervisor:
             self.successor_in, self.done = self.spec.path, True
 
     def _restart_unreachable(self, children: list[Child]) -> None:
+        """Kill these children, whose socket files are gone. The loop restarts them, and they bind new sockets."""
         assert self.handlers is not None
         for child in children:
             self.note("replaced", child, code="sockets_removed")
             self.handlers.kill_on_purpose([child], signal.SIGKILL)
 
     def _renew_workers(self) -> None:
-        """Adopted workers whose Python is gone cannot start processes for tasks: ours take their place.
+        """Ask the adopted workers whose Python has been removed to exit, so that they restart on this one.
 
         A running task is finished first, so that deleting an old release interrupts no job.
         """
@@ -200,6 +205,7 @@ class Supervisor:
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> None:
+        """Wait for events and call `turn`, until the cluster has stopped or a successor must take over."""
         import zmq
 
         assert self.handlers is not None and self.reconciler is not None
@@ -221,6 +227,11 @@ class Supervisor:
             self.turn(ready)
 
     def turn(self, ready: dict[Any, int]) -> None:
+        """Run one round of the loop: handle signals, exits, requests and deadlines, and start children that are due.
+
+        `ready` is the result of the poll. During a shutdown, `done` is set once the last child has exited and the
+        waiting clients have their replies.
+        """
         assert self.handlers is not None and self.reconciler is not None
         self.check_place()
         if self._signals in ready:
@@ -257,6 +268,7 @@ class Supervisor:
             self.done = True
 
     def _timeout_ms(self) -> int:
+        """Return the milliseconds until the earliest deadline, rounded up, for the next poll."""
         assert self.handlers is not None and self.reconciler is not None
         moments = [self.logs.next_look, self.reconciler.next_deadline(), *self.handlers.requests.deadlines()]
         moments.append(self.fleet.memory.due)
@@ -270,6 +282,7 @@ class Supervisor:
         return max(0, -(-(min(moments) - time.monotonic_ns()) // MS))
 
     def collect_dead(self) -> None:
+        """Reap the children that have exited, log each exit, and let a membership change in progress continue."""
         now = time.monotonic_ns()
         for child in self.fleet.living():
             if child.process is not None and child.process.exited():
@@ -280,6 +293,7 @@ class Supervisor:
                     self.reconciler.look_again(now)
 
     def start_due(self) -> None:
+        """Start the children that are due. After an error, all that are still missing are tried again in a second."""
         now = time.monotonic_ns()
         try:
             for child in self.fleet.start_due(now):
@@ -294,7 +308,10 @@ class Supervisor:
                     child.exit_text, child.exit_ms = f"cannot be started: {error}", time.time_ns() // MS
 
     def check_creation(self, now: int) -> None:
-        """Once every replica has answered, its store exists: from then on a missing one is an error."""
+        """Mark a new cluster as `created` in cluster.json once every replica has answered.
+
+        All stores exist by then, so from then on a missing store is an error, not a reason to create one.
+        """
         if self._creation is None or self.fleet.displaced:
             return
         self._creation.pump(0.0)
@@ -315,12 +332,13 @@ class Supervisor:
         self.spec = self.fleet.spec = spec
 
     def serve(self) -> None:
+        """Carry out one batch of the requests that wait on the control socket."""
         assert self.handlers is not None
         for client, verb, arguments in self.handlers.requests.take():
             self.handlers.carry_out(client, verb, arguments)
 
     def note(self, event: str, child: Child | None = None, pid: int | None = None, **facts: Any) -> None:
-        """A line of the event log; `pid`: of a child that has none any more."""
+        """Write a line to the event log. `pid` identifies the process of a child that has already been reaped."""
         if child is None:
             self.logs.note(event, **facts)
         else:
@@ -333,7 +351,7 @@ WHILE_CLOSING: Final = frozenset({"ping", "status", "down"})
 
 
 class RequestHandlers:
-    """Carries requests out.
+    """The handlers of the control socket's requests, each named after its verb. `client` is the address for the reply.
 
     Args:
         start_due: starts what should run and may start now.
@@ -377,10 +395,14 @@ class RequestHandlers:
         )
 
     def release(self, client: bytes) -> None:
-        """Say whether other code has been installed since the start. A private cluster stays on its owner's release."""
+        """Tell the client whether the installed zcluster has been replaced since this supervisor started.
+
+        A private cluster always answers no, because it stays on its owner's release.
+        """
         self.requests.reply(client, {"replaced": self.fleet.owner is None and keeping.is_replaced()})
 
     def status(self, client: bytes) -> None:
+        """Reply with the state of all child processes and of any membership change. Also rewrite damaged run files."""
         fleet = self.fleet
         fleet.mend_run_files()
         body = {
@@ -408,7 +430,11 @@ class RequestHandlers:
         pid: int | None = None,
         timeout_s: float = 10,
     ) -> None:
-        """The signal leaves before anything else. With `pid`: only that run of a process."""
+        """Send a signal to the named processes; with `pid`, only to the one that has this process id.
+
+        After a signal in DEADLY, a killed node is kept down, and the reply waits until the processes have exited. Any
+        other signal is answered at once.
+        """
         children = [c for c in self.fleet.resolve(targets) if pid is None or (c.process and c.process.pid == pid)]
         number = signal.Signals[signal_name]
         killed = [c.process for c in children if c.process is not None]
@@ -451,6 +477,10 @@ class RequestHandlers:
         self.requests.reply(client)
 
     def _set_paused(self, targets: list[str], *, paused: bool) -> None:
+        """Send SIGSTOP or SIGCONT to the named processes, and wait until it has taken effect.
+
+        A worker's tasks and actors get the signal too. For nodes, the new state is saved for later supervisors.
+        """
         from zcluster.actors.hosting.files import ActorFiles
         from zcluster.tasks.running import signal_runner
 
@@ -482,6 +512,10 @@ class RequestHandlers:
                 self.note("resumed", child, paused_ms=span_ms)
 
     def stop(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
+        """Send SIGTERM to the named processes, and SIGKILL after `timeout_s`. Reply once they have exited.
+
+        A node then stays down until `start`. Any other process that is named by itself starts again at once.
+        """
         children = self.fleet.resolve(targets)
         kill_at = time.monotonic_ns() + int(timeout_s * SECOND)
         stopped = [c.process for c in children if c.process is not None]
@@ -495,8 +529,9 @@ class RequestHandlers:
         self.requests.wait_until(client, timeout_s + self.fleet.extra_grace_s + 5, "stop", _gone(stopped))
 
     def start(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
-        """Start processes. One that is stopping starts after its exit; a paused node with a live replica stays
-        paused.
+        """Start the named processes, even after a failure, and reply once they run.
+
+        One that is stopping starts after its exit. A paused node with a live replica stays paused.
         """
         children = self._that_stay(targets)
         self.fleet.want_up(c.name for c in children if c.kind == "replica")
@@ -571,12 +606,14 @@ class RequestHandlers:
         return self.deployer
 
     def down(self, client: bytes, timeout_s: float = 10) -> None:
+        """Begin to stop the whole cluster, and reply once every child has exited. The supervisor then exits too."""
         self.note("down", None)
         self.fleet.stop_all(timeout_s)
         timeout_s += self.fleet.extra_grace_s
         self.requests.wait_until(client, timeout_s + 10, "down", lambda: not self.fleet.living())
 
     def _running(self, children: list[Child]) -> Callable[[], bool]:
+        """Return a check that each child has a process that was not asked to end, or is not meant to run."""
         return lambda: all((c.process is not None and not c.asked_to_die) or not self.fleet.wanted(c) for c in children)
 
     _BY_NAME: Final[dict[str, Callable[..., None]]] = {
@@ -599,7 +636,7 @@ class RequestHandlers:
 
 
 def _why_missing(children: list[Child]) -> Callable[[], str]:
-    """Describe why processes are not running."""
+    """Return a function that describes how those of the children that have no process last ended."""
 
     def why() -> str:
         reasons = dict.fromkeys(c.exit_text for c in children if c.process is None and c.exit_text)
@@ -609,7 +646,7 @@ def _why_missing(children: list[Child]) -> Callable[[], str]:
 
 
 def _gone(processes: Iterable[Process]) -> Callable[[], bool]:
-    """True once all of them were collected (their descriptors are closed then)."""
+    """Return a check that all these processes have been reaped, which closes their pidfds."""
     waiting = list(processes)
     return lambda: all(p.pidfd < 0 for p in waiting)
 
@@ -631,7 +668,7 @@ class Logs:
         self._sizes: dict[str, int] = {}
 
     def note(self, event: str, process: str | None = None, pid: int | None = None, **facts: Any) -> None:
-        """One line. A full disk must not stop the supervisor."""
+        """Append an event to `events.jsonl`. Errors are ignored, because a full disk must not stop the supervisor."""
         about = {} if process is None else {"process": process, "pid": pid}
         owner = (process or "").partition(".")[0]
         node = owner if owner not in ("", "router", JOBS, GATEWAY) else None
@@ -639,7 +676,7 @@ class Logs:
             os.write(self._events, encode(new_event(event, node, about | facts)))
 
     def bound(self, now: int) -> None:
-        """Cut what has grown too long, and decide when to look again."""
+        """Rotate the logs that have grown too large, and set `next_look`: sooner while a log grows quickly."""
         busy = False
         for path in self.directory.glob("*.*"):
             if path.suffix not in (".log", ".jsonl"):
@@ -658,6 +695,10 @@ class Logs:
 
 # -- the process ------------------------------------------------------------------------------------------------------
 def main(arguments: list[str], commands: Commands | None = None) -> int:
+    """Take the cluster's lock and supervise it until it stops or a successor takes over. Return the exit code.
+
+    The process that started this one learns through `--ready-fd` whether the start has succeeded.
+    """
     if len(arguments) % 2 == 0:
         sys.stderr.write("this is an internal process of zcluster; use: zcluster up\n")
         return 2

@@ -24,7 +24,11 @@ DYING: Final[Nanoseconds] = 3_000 * MS
 
 
 class _Sample:
-    """`used`: bytes by the resource limit that bounds them. `suspect_until`: the count has risen shortly before."""
+    """The latest memory readings of one process.
+
+    `counter` is the file that counts the OOM kills of its cgroup, and `kills` the count last read. `used` maps each
+    resource limit to the bytes that count against it. A death before `suspect_until` is attributed to the OOM killer.
+    """
 
     def __init__(self, now: Nanoseconds) -> None:
         self.added_at = now
@@ -34,6 +38,7 @@ class _Sample:
         self.used: dict[int, int] = {}
 
     def has_risen(self) -> bool:
+        """Whether the cgroup's count of OOM kills has risen since the last sample."""
         return self.counter is not None and (cgroups.read_kills(self.counter) or 0) > self.kills
 
 
@@ -57,7 +62,7 @@ class MemorySamples:
             self.due = now + SAMPLE_EVERY if self._samples else NEVER
 
     def remove(self, pid: int, now: Nanoseconds) -> Evidence:
-        """Forget a process that has died and is not reaped yet."""
+        """Stop sampling a process that has died but is not reaped yet. Return the signs that it ran out of memory."""
         last = self._samples.pop(pid, None)
         if last is None:
             return Evidence()
@@ -69,6 +74,7 @@ class MemorySamples:
         return Evidence(now < last.suspect_until or last.has_risen(), near_limit)
 
     def _sample(self, pid: int, now: Nanoseconds) -> None:
+        """Read a process's memory use and its cgroup's count of OOM kills. A risen count sets `suspect_until`."""
         last = self._samples[pid]
         for kind, used in cgroups.limited_memory(self._root, pid).items():
             last.used[kind] = used or last.used.get(kind, 0)

@@ -109,9 +109,9 @@ class Reconciler:
         """Change the nodes, the workers per node, or both; None keeps a count. `timeout_s`: see `CHANGE_S`.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Conflict: The request conflicts with the current state.
-            StorageError: Stored data cannot be read or written.
+            InvalidInput: A count is out of range, or does not fit the accept quorum.
+            Conflict: A client is waiting for a different change.
+            StorageError: cluster.json cannot be written.
         """
         counts = {name: count for name, count in (("nodes", nodes), ("workers", workers)) if count is not None}
         config.make_settings(**counts)
@@ -138,12 +138,12 @@ class Reconciler:
             self.requests.reply(client, self._outcome(changed=False))
 
     def configure(self, setting: str, value: Any, balance_paths: list[str] | None) -> None:
-        """Write down a new value of a setting.
+        """Save a new value of a setting in cluster.json, with the restarts that it needs. No process is restarted here.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Conflict: The request conflicts with the current state.
-            StorageError: Stored data cannot be read or written.
+            InvalidInput: The value is invalid.
+            Conflict: A running cluster cannot make this change.
+            StorageError: cluster.json cannot be written.
         """
         previous = self.fleet.spec
         spec = with_setting(previous, setting, value, self.fleet.living())
@@ -154,12 +154,12 @@ class Reconciler:
             self._note("setting_changed", setting=setting, value=value, previous=getattr(previous.settings, setting))
 
     def wipe(self, client: bytes, node: str, timeout_s: float) -> None:
-        """Empty the disk of a node that is down; it gets another id.
+        """Begin to replace a node that is down by an empty one with the same name and a new replica id. Reply later.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Conflict: The request conflicts with the current state.
-            NoQuorum: No majority of the nodes is reachable.
+            InvalidInput: There is no such node.
+            Conflict: The node is running, or a client is waiting for a different change.
+            NoQuorum: The cluster has only one or two nodes, so the others cannot commit the removal.
         """
         spec = self.fleet.spec
         what = f"wipe {node}"
@@ -218,6 +218,7 @@ class Reconciler:
     def _wait_for(
         self, client: bytes, what: str, begin: Callable[[], None], done: Callable[[], bool], timeout_s: float | None
     ) -> None:
+        """Register a client's change as pending, and wake the reconciler. This does not block; see `PendingChange`."""
         self._pending.append(PendingChange(client, what, begin, done, timeout_s))
         self._note("change_asked", what=what)
         self.wake()
@@ -231,11 +232,12 @@ class Reconciler:
         self._configuration = None
 
     def look_again(self, now: int) -> None:
-        """A process has ended; a step may have waited for that."""
+        """Make the next step due now if a change is in progress. Called when a process has exited."""
         if self._links is not None:
             self._next_at = now
 
     def wake_if_unsettled(self) -> None:
+        """Begin to reconcile if the number of nodes is not the desired one, or a node is joining or leaving."""
         if not membership.is_settled(self.fleet.spec):
             self.wake()
 
@@ -274,10 +276,11 @@ class Reconciler:
 
     # -- the loop's part ----------------------------------------------------------------------------------------------
     def interest(self) -> list[tuple[zmq.Socket[bytes], int]]:
+        """Return the sockets to the replicas with their events, for the supervisor's poll; none while idle."""
         return self._links.interest() if self._links is not None else []
 
     def next_deadline(self) -> int:
-        """Monotonic ns."""
+        """Return the monotonic time, in nanoseconds, at which `turn` is next due."""
         moments = [self._workers_at, *(p.deadline for p in self._pending)]
         moments.append(self._next_at if self._asked is None else self._asked.deadline)
         if self._links is not None:
@@ -318,6 +321,7 @@ class Reconciler:
         )
 
     def _advance_nodes(self, now: int) -> None:
+        """Continue a membership change: read the replies, take the next step, and time out waiting clients."""
         if self._next_at == NEVER and self._links is None:
             return
         if self.fleet.closing:
@@ -351,6 +355,10 @@ class Reconciler:
         return child is None or child.process is None or later
 
     def _advance(self, now: int) -> None:
+        """Ask the leader for the configuration or, if it is known, begin the pending changes and follow the plan.
+
+        An error becomes the reported `problem`, and the step is tried again in a second.
+        """
         self._next_at = now + AGAIN_NS
         if not self.fleet.spec.created:  # that is written down first: a node that joins later is made in another way
             self.waits = [ChangeStep("creating")]
@@ -367,6 +375,7 @@ class Reconciler:
             self._next_at = now + SECOND
 
     def _follow_plan(self, now: int) -> None:
+        """Carry out the plan's steps, answer the clients whose change is done, and become idle if nothing is left."""
         assert self._configuration is not None and self._links is not None
         _, leader = self._leader()
         plan = membership.plan(self.fleet.spec, self._configuration, self._links.announced, leader, [*self._refused])
@@ -428,7 +437,7 @@ class Reconciler:
             self._links.ask(name, wire.STATUS, STATUS_REQUEST, b"")
 
     def _take_status(self, name: str, status: dict[str, Any], now: int) -> None:
-        """Restart the default time limits as long as a joining node makes progress."""
+        """Note how many bytes a joining node still lacks. Progress restarts the clients' default time limits."""
         lacking_bytes = status.get("files", {}).get("fetching_bytes", 0)
         if lacking_bytes < self._fetching.get(name, 0):
             self._pending.grant_time(now)
@@ -436,12 +445,12 @@ class Reconciler:
 
     # -- the leader ---------------------------------------------------------------------------------------------------
     def _leader(self) -> tuple[Term, ReplicaId]:
-        """Return the leader of the newest term that any replica has reported."""
+        """Return (term, replica id) of the newest leader that any replica has reported, or (0, 0)."""
         assert self._links is not None
         return max(((term, leader) for leader, term in self._links.announced.values() if leader), default=(0, 0))
 
     def _ask(self, now: int, change: ConfigChange, at: Index | None = None) -> None:
-        """Send a request to that leader, if it can be reached. `at`: the configuration that the change starts from."""
+        """Send a membership request to the leader, if reachable. `at`: the index of the configuration to change."""
         assert self._links is not None
         term, leader = self._leader()
         name = self.fleet.spec.node_name(leader) if leader else None
@@ -453,6 +462,11 @@ class Reconciler:
             self.waits = [ChangeStep("no_leader", facts={"role": self.fleet.spec.leader_word})]
 
     def _take_answers(self, now: int) -> None:
+        """Handle the replies that have arrived: the status of joining nodes, and the answer to the request in flight.
+
+        That answer is the committed configuration, the name of another leader, a postponement or a refusal. After all
+        but the first, the configuration counts as unknown and is asked for again.
+        """
         assert self._links is not None
         answers, self._links.answers = self._links.answers, []
         for name, kind, request, body in answers:
@@ -482,6 +496,7 @@ class Reconciler:
 
     # -- steps --------------------------------------------------------------------------------------------------------
     def _write(self, step: Create | Enter) -> None:
+        """Save a new node, or a node's next phase, in cluster.json. A new node also gets its process slots."""
         spec = membership.after(self.fleet.spec, step)
         if isinstance(step, Create) and spec.settings.transport == "tcp":
             spec = msgspec.structs.replace(spec, ports=ports.add(spec, step.name))
@@ -494,7 +509,10 @@ class Reconciler:
             self._note("node_phase", self.fleet.children[step.name], phase=step.phase)
 
     def _drop(self, step: Drop, now: int) -> None:
-        """Remove a node: its workers finish their tasks, its replica ends last, and then its data are erased."""
+        """Remove a node: its workers finish their tasks, its replica ends last, and then its data are erased.
+
+        Each call takes the next step without waiting. The plan repeats it until the node is gone.
+        """
         fleet, node = self.fleet, step.name
         if node not in fleet.desired.down:
             fleet.want_down([node], GONE)
@@ -518,6 +536,7 @@ class Reconciler:
         self._next_at = now
 
     def _relink(self) -> None:
+        """Replace the connections to the replicas, after a node has been added or removed."""
         if self._links is not None:
             self._links.close()
         self._links = Connections(
@@ -525,7 +544,7 @@ class Reconciler:
         )
 
     def _save(self, spec: ClusterSpec) -> None:
-        """Write the cluster's description to cluster.json. Raise `StorageError` if that fails."""
+        """Write the description to cluster.json, or raise `StorageError`, and switch the supervisor to it."""
         numbers = {worker.name: self.fleet.spec.worker_number(worker.name) for worker in self.fleet.workers()}
         spec = with_worker_numbers(spec, numbers)
         try:
@@ -559,6 +578,7 @@ def _told(whom: str, answer: list[Any]) -> ChangeStep:
 
 
 def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
+    """Return the message that refuses to wipe a node in a cluster of one or two nodes."""
     if sum(n.phase != LEAVING for n in spec.nodes) == 1:
         return (
             f"{node} is the only node, so wiping it would lose all data. Add other nodes first: {command} start "
@@ -635,7 +655,7 @@ class PendingChanges:
                 change.deadline = now + int(CHANGE_S * SECOND)
 
     def begin(self) -> None:
-        """Record the new changes, and refuse impossible ones."""
+        """Call the `begin` of each change that has not begun, which saves its desired state. Refuse one that raises."""
         for change in list(self._changes):
             if change.begin is not None:
                 try:
@@ -697,7 +717,7 @@ class PendingChanges:
 
 # -- workers that go for good -----------------------------------------------------------------------------------------
 def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
-    """Take the next step with each of these living workers.
+    """Take the next step in retiring each of these living workers; the module's docstring has a diagram.
 
     Returns:
         Which tasks are waited for.
@@ -720,5 +740,6 @@ def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
 
 
 def _running_flags(fleet: Fleet, worker: Child) -> int | None:
+    """Return the flags of the task that a worker is running, or None if it is idle."""
     assert worker.process is not None
     return flags_of_running(fleet.spec.path / "run", worker.name, worker.process.pid)

@@ -116,11 +116,14 @@ class Requests:
         holds: Callable[[], bool],
         why: Callable[[], str] = lambda: "",
     ) -> None:
-        """Answer once `holds()` is true, or that `what` took too long, and `why` if that is known."""
+        """Defer the reply until `holds()` is true, without blocking. `answer_due` sends it.
+
+        After `timeout_s`, the client gets a `Timeout` that names `what` and includes the text of `why()`.
+        """
         self.pending.append(PendingReply(client, holds, time.monotonic_ns() + int(timeout_s * SECOND), what, why))
 
     def answer_due(self) -> None:
-        """Answer all whose time has come."""
+        """Send each deferred reply whose condition now holds, and a `Timeout` for each whose deadline has passed."""
         now = time.monotonic_ns()
         waiting, self.pending = self.pending, []
         for one in waiting:
@@ -134,5 +137,5 @@ class Requests:
                 self.pending.append(one)
 
     def deadlines(self) -> list[int]:
-        """Monotonic ns."""
+        """Return the deadline of each deferred reply, in monotonic nanoseconds."""
         return [one.deadline for one in self.pending]

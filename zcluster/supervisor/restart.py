@@ -55,7 +55,7 @@ class Evidence(NamedTuple):
 
 
 def delay_ms(kind: str, quick_deaths: int) -> int:
-    """Pause before the next start.
+    """Return the delay before a restart, which grows with the number of deaths in a row soon after a start.
 
     >>> [delay_ms("worker", n) for n in range(8)]
     [0, 50, 100, 200, 400, 800, 1000, 1000]
@@ -75,7 +75,7 @@ def asks_again(kind: str, code: int | None) -> bool:
 
 
 def is_disk_full(kind: str, code: int | None, error_text: str | None) -> bool:
-    """Did a full disk end it? Then it goes on by itself when there is room, and no sooner.
+    """Return whether a full disk ended the process. It is then restarted only when there is room.
 
     Args:
         code: see `gives_up`; a replica of an older zcluster says 74 of every failure of its disk.
@@ -158,8 +158,7 @@ def is_requested_exit(kind: str, code: int | None) -> bool:
 
 
 def unwritten_reason(code: int | None) -> str:
-    """Why a replica gave up, when it could not say so in its error file, in the form of that: on a full disk there is
-    no room for it.
+    """Derive a replica's failure text from its exit code, for when it left none, as on a full disk.
 
     >>> unwritten_reason(EXIT_DATA_REFUSED)
     'Refused: exit 78; the log may say more'
