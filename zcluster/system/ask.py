@@ -164,7 +164,7 @@ class Connections:
 
     @property
     def next_greeting(self) -> float:
-        """Return the time.monotonic() of the next greeting. An overdue process cannot be reached yet."""
+        """The `time.monotonic()` of the next greeting. Overdue ones wait for a connection, and are ignored."""
         now = time.monotonic()
         due_times = map(self._greeting_due_at, self._sockets)
         return min((due_at for due_at in due_times if due_at > now), default=now + 1)
@@ -256,7 +256,7 @@ def ask(
 
 
 def outdated(spec: ClusterSpec, version: int) -> str:
-    """Return the part of an error message that names the nodes too old for a cluster version, and the fix."""
+    """Ask the nodes which of them are too old for a cluster version. Return their names and the fix, for an error."""
     found = ask_status(spec, [node.name for node in spec.nodes], timeout_s=OUTDATED_S)
     old = [name for name, status in sorted(found.items()) if status.get("cluster_version_known", 1) < version]
     silent = [node.name for node in spec.nodes if node.name not in found]

@@ -22,7 +22,9 @@ LOCK_S = 2.0
 
 
 def force_cleanup(spec: ClusterSpec, *, spare: int | None = None) -> None:
-    """Without the supervisor's help: SIGKILL whatever lives of a cluster and remove what it should not leave behind.
+    """Kill a cluster's processes with SIGKILL, and remove its sockets and run files, without a supervisor's help.
+
+    An ephemeral cluster loses all its files. The process with the pid `spare` is not killed.
 
     `spare`: a pid left alone.
     """
@@ -52,6 +54,7 @@ def end_processes(directory: Path, *, spare: int | None = None, strays: bool = T
 
 
 def main(arguments: list[str]) -> int:
+    """Kill a private cluster and clean up after it, unless its owner is alive or another process is doing so."""
     if not arguments:
         sys.stderr.write("this is an internal process of zcluster; use: zcluster down\n")
         return 2
@@ -73,10 +76,10 @@ def main(arguments: list[str]) -> int:
 
 
 def _take_lock(directory: Path) -> int:
-    """The cluster's lock, from a supervisor too if it has not done its work.
+    """Take the cluster's lock and return its descriptor. A supervisor that still holds the lock is killed.
 
     Raises:
-        Conflict: The request conflicts with the current state.
+        Conflict: Another process still holds the lock after LOCK_S.
     """
     give_up = time.monotonic() + LOCK_S
     while True:

@@ -111,7 +111,10 @@ def spawn_supervisor(
 
 
 def collect_supervisors() -> None:
-    """Collect supervisors of ours that have ended. Another thread at it: it will do (and a fork cannot hang here)."""
+    """Reap the supervisors that this process has started and that have exited.
+
+    Return at once if another thread is doing so. Not waiting also keeps a forked child from hanging on the lock.
+    """
     if not _collecting.acquire(blocking=False):
         return
     try:

@@ -147,6 +147,7 @@ def _read_file(directory: Path) -> _File:
 
 
 def _is_copy(saved: _File, directory: Path) -> bool:
+    """Whether the file was written for another directory, judged by the inode that it records."""
     try:
         return saved.inode != directory.stat().st_ino
     except OSError:
@@ -167,7 +168,7 @@ def read(directory: Path) -> tuple[Deployment, ...]:
 
 
 def read_valid(directory: Path) -> tuple[Deployment, ...]:
-    """Like `read`, but a file that does not count has no deployments."""
+    """Like `read`, but return no deployments instead of raising if the file is damaged or belongs to a copy."""
     try:
         return read(directory)
     except InvalidInput:
@@ -197,7 +198,7 @@ def save(directory: Path, deployments: Iterable[Deployment], inactive: Iterable[
     """Replace a cluster's active and inactive deployments durably.
 
     Raises:
-        OSError: A system call failed.
+        OSError: `deployments.json` cannot be written.
     """
     content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments), tuple(inactive)))
     config.write_durably(directory / FILE, msgspec.json.format(content, indent=2))
@@ -216,7 +217,7 @@ def change(
         The active deployments afterwards.
 
     Raises:
-        OSError: A system call failed.
+        OSError: `deployments.json` cannot be written.
     """
     kept = [deployment for deployment in current if deployment.module not in modules]
     inactive = [deployment for deployment in read_inactive(directory) if deployment.module not in modules]
@@ -234,7 +235,7 @@ def select(deployments: Sequence[Deployment], modules: Collection[str]) -> list[
     """Return the deployments of these modules, or all if none is named.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: One of the modules is not among the deployments.
     """
     deployed = [deployment.module for deployment in deployments]
     for module in modules:

@@ -24,10 +24,10 @@ _SECOND_NS: Final = 1_000_000_000
 
 
 def check(directory: Path | str) -> None:
-    """Call this before using a cluster.
+    """Refuse a cluster that is older than the running pytest session. Outside a test, only note it in `reached`.
 
     Raises:
-        Conflict: If it is behind the fence.
+        Conflict: A test is running, and the cluster existed before pytest started.
     """
     began_ns = in_process or os.environ.get(VARIABLE, "")
     if not began_ns.isdecimal():
@@ -42,7 +42,10 @@ def check(directory: Path | str) -> None:
 
 
 def existed_before(directory: Path | str, time_ns: int) -> bool:
-    """Judge by the oldest entry: some, such as the lock files, never change, and a copy's `st_ctime` is its own."""
+    """Return whether the directory holds a cluster that existed before the wall-clock time `time_ns`.
+
+    The oldest entry decides: some, such as the lock files, never change, and a copy's `st_ctime` is its own.
+    """
     with suppress(OSError), os.scandir(directory) as entries:
         changed_ns = {entry.name: _changed_ns(entry) for entry in entries}
         return "cluster.json" in changed_ns and any(0 < each < time_ns for each in changed_ns.values())
@@ -50,6 +53,7 @@ def existed_before(directory: Path | str, time_ns: int) -> bool:
 
 
 def _changed_ns(entry: os.DirEntry[str]) -> int:
+    """Return an entry's change time, or 0 if it is gone. A time in whole seconds counts as the end of that second."""
     try:
         changed_ns = entry.stat(follow_symlinks=False).st_ctime_ns
     except FileNotFoundError:  # a temporary file

@@ -38,6 +38,7 @@ def is_unseen_by(directory: Path, process: str) -> bool:
 
 
 def _other_owner(directory: Path) -> int | None:
+    """Return the user id of the cluster's owner if that is another user, and otherwise None."""
     owner = owner_of(directory)
     is_cluster = os.path.exists(directory / "cluster.json") or not os.access(directory, os.X_OK)
     return owner if is_cluster and owner != os.geteuid() else None
@@ -47,7 +48,7 @@ def require_owner(directory: Path, action: str) -> None:
     """Refuse a guest. `action` completes "only the owner can …".
 
     Raises:
-        NoPermission: This process has no access to the cluster.
+        NoPermission: The cluster runs in another container, or belongs to another user.
     """
     if runs_in_other_container(directory):
         raise NoPermission(
@@ -65,7 +66,7 @@ def require_files(directory: Path, action: str) -> None:
     """Refuse a user who may not read the cluster's logs and data.
 
     Raises:
-        NoPermission: This process has no access to the cluster.
+        NoPermission: The cluster belongs to another user, and its data directory is not readable.
     """
     if not os.access(directory / "data", os.R_OK) and _other_owner(directory) is not None:
         require_owner(directory, action)
@@ -75,7 +76,7 @@ def refuse_sudo(directory: Path) -> None:
     """Keep root from creating a cluster among the files of the user who has called sudo.
 
     Raises:
-        NoPermission: This process has no access to the cluster.
+        NoPermission: This process runs as root under sudo, and the calling user owns the nearest existing directory.
     """
     caller = os.environ.get("SUDO_UID", "0")
     if os.geteuid() != 0 or caller == "0":
@@ -92,7 +93,7 @@ def require_reachable(spec: config.ClusterSpec) -> None:
     """Check that a guest can use the sockets of a running cluster.
 
     Raises:
-        NoPermission: This process has no access to the cluster.
+        NoPermission: This process is a guest, and cannot enter the directory of the sockets.
     """
     sockets = spec.socket_directory
     if spec.settings.transport == "ipc" and not os.access(sockets, os.X_OK) and is_guest(spec.path):

@@ -43,7 +43,7 @@ def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> byt
 
     Raises:
         InvalidInput: It is longer.
-        OSError: A system call failed.
+        OSError: The stream cannot be read.
     """
     _check_file_size(stream, bytes_max, name, kind)
     data = stream.read(bytes_max + 1)
@@ -82,7 +82,7 @@ def check_nesting(document: str, name: str) -> None:
     """Refuse JSON, or its beginning, that would exhaust the stack of a parser or printer.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The document is nested more than NESTING_MAX levels deep.
     """
     steps = (1 if bracket[0] in "[{" else -1 for bracket in _BRACKET.finditer(_STRING.sub("", document)))
     if any(depth > NESTING_MAX for depth in accumulate(steps)):
@@ -93,7 +93,7 @@ def read_env_file(path: Path) -> dict[str, str]:
     """Read a file of `NAME=value` lines. Messages name a line but never quote it, because it may hold a secret.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The file is unreadable, not a regular file, too long or not UTF-8, or a line is malformed.
     """
     try:
         if path.exists() and not path.is_file():
@@ -120,6 +120,7 @@ def read_env_file(path: Path) -> dict[str, str]:
 
 
 def _check_file_size(stream: IO[Any], bytes_max: int, name: str, kind: str) -> None:
+    """Refuse a regular file whose unread part exceeds `bytes_max`, without reading it. Other streams pass."""
     with suppress(OSError):  # a stream in memory has no descriptor
         info = os.fstat(stream.fileno())
         if stat.S_ISREG(info.st_mode) and info.st_size - stream.tell() > bytes_max:

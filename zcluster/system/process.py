@@ -88,7 +88,11 @@ def read_usage(pid: int, *, children: bool = False) -> tuple[float, int]:
 
 
 def living(identity: Identity) -> Stat | None:
-    """The state of exactly that process, or None when it is dead (or its pid belongs to another one by now)."""
+    """Return the state of exactly this run of a process, or None if it is dead or its pid has been reused.
+
+    A process of another user or container cannot be inspected. Its `mark` tells whether it lives, and it is never
+    reported as paused.
+    """
     if identity.mark:
         if marks.life(Path(identity.mark)) is platform.Life.DEAD:
             return None
@@ -187,8 +191,11 @@ def kill_all(directory: Path | str, *, spare: int | None = None) -> None:
 
 
 def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bool:
-    """Whether a process is meant for the cluster in a directory: it works there; or it was started for what had this
-    path then, and does not work for another cluster, as it does if that has been moved since."""
+    """Whether a process belongs to the cluster in `directory`.
+
+    It does if that is its working directory. It also does if its environment names that path, unless it works in
+    another cluster's directory, as it does after its own cluster has been moved.
+    """
     if works_in(pid, directory):
         return True
     named = variables.get("ZCLUSTER_DIRECTORY", "")
@@ -202,7 +209,7 @@ def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bo
 
 
 def owner_text(pid: int | None = None) -> str:
-    """ "PID:STARTTICKS" of a living process (default: this one)."""
+    """Return "PID:STARTTICKS", which identifies a living process even if pids are reused. The default is this one."""
     pid = os.getpid() if pid is None else pid
     stat = read_stat(pid)
     if stat is None:
@@ -255,13 +262,14 @@ class Process:
         return self.identity.pid
 
     def exited(self, timeout_s: float = 0.0) -> bool:
+        """Return whether the process has exited, waiting up to `timeout_s`. A closed handle counts as exited."""
         return self.pidfd < 0 or platform.has_exited(self.pidfd, timeout_s)
 
     def stat(self) -> Stat | None:
         return living(self.identity)
 
     def signal(self, number: int) -> None:
-        """To the whole group. Nothing happens once the leader has exited."""
+        """Send a signal to the process's whole group. Do nothing if the process itself has exited."""
         if not self.exited():
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, number)
@@ -294,6 +302,7 @@ class Process:
         return code
 
     def close(self) -> None:
+        """Release the pidfd. The process is neither signalled nor reaped."""
         if self.pidfd >= 0:
             os.close(self.pidfd)
             self.pidfd = -1
@@ -379,8 +388,10 @@ def removed_sockets(directory: Path | str, pids: Collection[int]) -> set[str]:
 
 
 def _wait_recognizable(process: Process) -> None:
-    """The new program runs when `posix_spawn` returns, but a moment may pass before its environment can be read: until
-    then `living` would take it for a stranger, and for dead whom it is to find."""
+    """Wait until a new child's environment can be read, which may be a moment after `posix_spawn` has returned.
+
+    Until then `living` would not find its run id, and would report it as dead.
+    """
     give_up = time.monotonic() + SETTLE_S
     while not read_environment(process.pid) and not process.exited() and time.monotonic() < give_up:
         time.sleep(0.0005)
@@ -472,7 +483,7 @@ def identify_self(name: str) -> Identity:
 
 
 def wait_paused(process: Process, *, paused: bool) -> None:
-    """Until a SIGSTOP or SIGCONT just sent has taken effect: microseconds, unless it is in the middle of a sync."""
+    """Wait up to SETTLE_S for a SIGSTOP or SIGCONT to take effect. That takes microseconds, except during a sync."""
     give_up = time.monotonic() + SETTLE_S
     while (stat := process.stat()) is not None and stat.paused != paused and time.monotonic() < give_up:
         time.sleep(0.0005)
@@ -491,7 +502,7 @@ def kill_pid(pid: int) -> None:
 
 
 def describe_exit(code: int | None) -> str:
-    """ "exit 1", "SIGKILL" or "unknown" (an adopted process)."""
+    """Describe an exit code as "exit 1", "SIGKILL", or "unknown" for an adopted process."""
     if code is None:
         return "unknown"
     if code >= 0:

@@ -92,10 +92,10 @@ def remove_run_file(directory: Path, name: str) -> None:
 
 
 def lock(path: Path, *, wait: bool = False) -> int:
-    """A descriptor that holds the lock file for this process (not for its children).
+    """Take an exclusive `flock` on a file, which is created if needed. Return the descriptor for `unlock`.
 
     Raises:
-        Conflict: Raised when held.
+        Conflict: The lock is held, and `wait` is false.
     """
     import fcntl
 
@@ -109,7 +109,7 @@ def lock(path: Path, *, wait: bool = False) -> int:
 
 
 def unlock(descriptor: int) -> None:
-    """Let go first, then close: a child that was forked meanwhile keeps the descriptor, and the lock with it."""
+    """Release a lock and close its descriptor. Closing alone would leave it held by a child forked meanwhile."""
     import fcntl
 
     fcntl.flock(descriptor, fcntl.LOCK_UN)
@@ -182,7 +182,7 @@ def remove_cluster(directory: Path) -> None:
     An interruption leaves either a complete cluster or a harmless remnant (`REMNANT`) that can be removed again.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: A file cannot be renamed or removed.
     """
     held = None
     with suppress(OSError):
@@ -203,7 +203,7 @@ def remove_cluster(directory: Path) -> None:
 
 
 def remove_remnant(directory: Path) -> None:
-    """Remove what is in a directory, the mark last; who holds its `CREATION_LOCK` may use it then."""
+    """Empty a cluster's directory except for `CREATION_LOCK`, which the caller holds. `REMNANT` is removed last."""
     if not directory.is_dir():
         return
     for name in sorted(set(os.listdir(directory)) - {CREATION_LOCK, REMNANT}):
@@ -246,7 +246,7 @@ def remove_sockets(directory: Path, sockets: Path | str) -> None:
     """Remove a cluster's sockets, and with them the data of its tasks (see `tasks.shared_files`).
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: One of the directories cannot be removed.
     """
     for place in (sockets, *config.shared_directories(directory, sockets)):
         remove_tree(place)
@@ -275,7 +275,7 @@ def has_room(directory: Path, nodes: int = 1) -> bool:
 
 
 def _may_take(directory: Path, size_bytes: int) -> bool:
-    """Whether a quota allows it, which free blocks say nothing of. The file has no name, and is gone at once."""
+    """Test a disk quota, which free blocks do not show, by reserving `size_bytes` in a temporary file."""
     try:
         descriptor = platform.unnamed_file(directory)
     except OSError as error:

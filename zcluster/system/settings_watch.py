@@ -42,6 +42,7 @@ class SettingsWatch:
         return changed
 
     def _read(self) -> bool:
+        """Load the file, and return whether it has new settings for this cluster. If so, validate and keep them."""
         fresh = load_spec(self.spec.directory)
         if fresh.cluster_id != self.spec.cluster_id or fresh.settings == self.spec.settings:
             return False
