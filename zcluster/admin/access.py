@@ -93,6 +93,8 @@ class Control:
     def ensure(self, *, owner: str | None = None) -> Process:
         """Return the supervisor, and start one if processes run without it.
 
+        A supervisor whose Python has been removed is replaced. The caller must close the handle.
+
         Raises:
             NotRunning: If no process runs.
         """
@@ -245,7 +247,7 @@ class Control:
         That supervisor may be starting or exiting, and no event tells which.
 
         Raises:
-            Conflict: Raised after `give_up`.
+            Conflict: The monotonic time `give_up` has passed.
         """
         found = self.supervisor()
         if found is None and time.monotonic() - began > RUN_FILE_S:
@@ -318,7 +320,7 @@ class Control:
 
         Raises:
             NotRunning: The cluster does not exist or is not running.
-            Timeout: The time limit has passed.
+            Timeout: The supervisor did not answer in time.
         """
         return SupervisorReply.read(self.call("status"))
 
@@ -327,8 +329,8 @@ class Control:
 
         Raises:
             NotRunning: The cluster does not exist or is not running.
-            NoPermission: This process has no access to the cluster.
-            Timeout: The time limit has passed.
+            NoPermission: The sockets are out of reach, or the supervisor has died and only the owner can replace it.
+            Timeout: The supervisor did not answer in time.
         """
         spec, give_up = load_spec(self.directory), time.monotonic() + timeout
         while time.monotonic() < give_up:
@@ -449,7 +451,7 @@ class Access(metaclass=HidesInternals):
     Raises:
         NotRunning: There is none.
         FormatTooNew: The data was written by a newer version of zcluster.
-        InvalidInput: The input is invalid.
+        InvalidInput: Its cluster.json is damaged.
     """
 
     _INTERNAL: tuple[str, ...] = (
@@ -562,7 +564,7 @@ class Access(metaclass=HidesInternals):
         """Wait until there is a leader, and return its name.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: No node leads within `timeout` seconds.
         """
         give_up = time.monotonic() + timeout
         if (leader := self.leader_name()) is not None:
@@ -586,7 +588,7 @@ class Access(metaclass=HidesInternals):
         """Wait until the node answers.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The node does not answer within `timeout` seconds.
         """
         give_up = time.monotonic() + timeout
         with listening(self.spec, [node]) as connections:
@@ -632,6 +634,7 @@ def _announces_itself(spec: ClusterSpec, connections: Connections) -> bool:
 
 @contextmanager
 def listening(spec: ClusterSpec, nodes: Iterable[str], *, router: bool = False) -> Iterator[Connections]:
+    """Provide `Connections` to these nodes, which collect their announcements of the leader, and close them after."""
     connections = Connections(spec, nodes, router=router)
     try:
         yield connections

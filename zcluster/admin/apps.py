@@ -68,6 +68,7 @@ def describe_apps(cluster: Cluster) -> list[AppInfo]:
 
 
 def _describe_active(cluster: Cluster, current: Sequence[Deployment]) -> list[AppInfo]:
+    """Describe these deployments, with the live state of their processes if the cluster is running."""
     if not current or not cluster.running:
         return [_describe(deployment, None, (), ()) for deployment in current]
     status = cluster.describe()

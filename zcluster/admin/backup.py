@@ -86,11 +86,11 @@ def backup(
 
 
 def _check_free(target: Path, *, force: bool) -> None:
-    """Check that a backup may be written at this path.
+    """Check that a backup may be written at this path, and remove what an interrupted backup has left there.
 
     Raises:
-        InvalidInput: The input is invalid.
-        Conflict: The request conflicts with the current state.
+        InvalidInput: The path is a directory, or another kind of file than a regular one.
+        Conflict: The file exists, and `force` is not set.
     """
     backup_file.remove_leftovers(PosixDisk(), target)
     if target.is_dir():
@@ -111,7 +111,7 @@ def read_barrier(access: Access, give_up: float) -> Index:
 
     Raises:
         NoQuorum: No majority of the nodes is reachable.
-        Timeout: The time limit has passed.
+        Timeout: No leader has answered by the monotonic time `give_up`.
     """
     consequence = "a backup might lack acknowledged writes"
     return int(ask_leader(access, wire.READ, BARRIER, give_up, consequence=consequence)[0][0])

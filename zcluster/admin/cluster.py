@@ -57,7 +57,7 @@ class Cluster(Access):
     Raises:
         NotRunning: There is no such cluster.
         FormatTooNew: The data was written by a newer version of zcluster.
-        InvalidInput: The input is invalid.
+        InvalidInput: Its cluster.json is damaged.
     """
 
     _INTERNAL: tuple[str, ...] = ("describe", "resolve", "wait_restarted")
@@ -147,7 +147,7 @@ class Cluster(Access):
             chooser: picks the node for `random`; pass a seeded one for repeatable runs.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The selector is not valid for this cluster.
             NoQuorum: `leader` or `followers` without a leader.
             NotRunning: `random` or `followers` without a running candidate.
         """
@@ -161,7 +161,7 @@ class Cluster(Access):
         retry.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The selector is not valid, or the supervisor has refused the names ten times.
             Exception: The errors of `resolve` and of the request.
         """
         refusals = 0
@@ -207,9 +207,10 @@ class Cluster(Access):
             seconds: heal automatically after this time; None: only `heal` does. A restarted node is fully connected.
 
         Raises:
-            InvalidInput: The input is invalid.
-            Conflict: The request conflicts with the current state.
-            Degraded: Some of the cluster's processes are unavailable.
+            InvalidInput: The sides do not form a partition, `direction` or `seconds` is invalid, or there is only one
+                node.
+            Conflict: No link between live nodes would be cut, or both ends of one are paused.
+            Degraded: Neither end of a link has confirmed the cut.
         """
         self._network.check_peers()
         names = self._node_names(bridge)
@@ -258,7 +259,7 @@ class Cluster(Access):
         """Resolve a selector that may match only nodes.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The selector is not valid, or matches a process that is not a node.
         """
         parts = [selector] if isinstance(selector, str) else [str(getattr(part, "name", part)) for part in selector]
         names = list(dict.fromkeys(name for part in parts for name in self.resolve(part)))
@@ -333,6 +334,7 @@ class Cluster(Access):
         return all(deployment.name != name for deployment in deployments.read_valid(self.directory))
 
     def _has_other_task_protocol(self) -> bool:
+        """Whether the running router reports another version of the task protocol than this process has."""
         if self.identity("router") is None:
             return False
         router = self.ask_status(["router"]).router
@@ -348,6 +350,7 @@ class Cluster(Access):
                 self.restart(deployment.name, timeout=timeout, progress=progress)
 
     def _is_outdated(self, process: str) -> bool:
+        """Whether this process is alive and was started by an older zcluster than the installed one."""
         identity = self.identity(process)
         return identity is not None and is_older(identity.version, installed_version())
 
@@ -397,7 +400,7 @@ class Cluster(Access):
                 join once started).
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: No count is given, or one is out of range or does not fit the accept quorum.
             NoQuorum: Nothing was changed.
             Conflict: Another change is running.
             Timeout: The message says whether the change continues.
@@ -475,8 +478,8 @@ class Cluster(Access):
         Raises:
             Conflict: The file exists.
             NoQuorum: No majority of the nodes is reachable.
-            Timeout: The time limit has passed.
-            InvalidInput: The input is invalid.
+            Timeout: The leader did not answer, or no node wrote a checkpoint, in time.
+            InvalidInput: `node` is unknown, or `path` exists and is not a regular file.
             StorageError: Stored data cannot be read or written.
         """
         from zcluster.admin.backup import backup
@@ -487,9 +490,9 @@ class Cluster(Access):
         """Transfer the leadership to a node, and return that node once it leads.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: The selector names no node, or the leader has refused the transfer.
             Conflict: The node cannot lead.
-            Timeout: The time limit has passed.
+            Timeout: The node does not lead within `timeout` seconds.
         """
         return self.nodes[transfer(self, selector, timeout)]
 
@@ -510,7 +513,7 @@ class Cluster(Access):
         return verification
 
     def connect(self) -> Client:
-        """Return a new client of this cluster."""
+        """Return a new client of this cluster. A supervisor whose Python has been removed is replaced first."""
         from zcluster.api import new_client
 
         self.control.take_over()
@@ -523,7 +526,7 @@ class Cluster(Access):
 
         Raises:
             Timeout: The time limit has passed.
-            Degraded: Some of the cluster's processes are unavailable.
+            Degraded: While waiting for "healthy": a node refuses to start, or a process keeps crashing.
         """
         if for_ in selectors.LEADERS:
             self.wait_leader(timeout)
@@ -559,6 +562,8 @@ def _check_direction(direction: str) -> None:
 
 
 def _heard_by(progress: Callable[[str], None] | None, on_steps: OnSteps | None) -> OnSteps:
+    """Combine two optional callbacks into one. `progress` gets the steps as text, and `on_steps` as records."""
+
     def heard(steps: tuple[ChangeStep, ...]) -> None:
         if progress is not None:
             progress("; ".join(map(text, steps)))
@@ -591,11 +596,11 @@ class ProcessHandle:
                 raise
 
     def pause(self) -> None:
-        """Send SIGSTOP to the process group."""
+        """Send SIGSTOP to the group of the process that has this name now, even if it has been restarted."""
         self._cluster.control.call("pause", targets=[self.name])
 
     def resume(self) -> None:
-        """Send SIGCONT to the process group."""
+        """Send SIGCONT to the group of the process that has this name now, even if it has been restarted."""
         self._cluster.control.call("resume", targets=[self.name])
 
     def __repr__(self) -> str:
@@ -671,6 +676,7 @@ class Node:
         self._cluster.wipe(self.name, timeout=timeout)
 
     def restart(self, timeout: float = 10.0) -> None:
+        """Stop the node cleanly and start it again. Waits for its processes to start, but not for them to answer."""
         self._cluster.control.call("restart", targets=[self.name], timeout_s=timeout, timeout=timeout + 10)
 
     def pause(self) -> None:

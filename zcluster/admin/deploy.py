@@ -99,7 +99,7 @@ def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
     """Return the active or inactive deployment of a module, which is given as for `deploy`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `source` is the path of a file that does not exist.
     """
     module, _ = locate_module(source)
     return next((each for each in deployments.read_all(cluster.directory) if each.module == module), None)
@@ -138,7 +138,7 @@ def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
 
     Raises:
         InvalidInput: A module is not deployed.
-        Conflict: The request conflicts with the current state.
+        Conflict: A deploy is under way, or the cluster is starting or stopping.
     """
     guests.require_owner(cluster.directory, "undeploy a module")
     modules = [locate_module(module)[0] for module in modules]
@@ -152,6 +152,7 @@ def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
 
 
 def _undeploy_stopped(directory: Path, modules: Sequence[str]) -> list[str]:
+    """Remove deployments from a stopped cluster's file, holding its lock so that no supervisor starts meanwhile."""
     try:
         held = run_files.lock(directory / "lock")
     except Conflict:
@@ -168,7 +169,7 @@ def _require_current_release(cluster: Cluster) -> None:
     """Check that the workers can run jobs, and replace a supervisor that cannot deploy.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: A node still runs a release that cannot run jobs.
     """
     answers = cluster.ask_status(cluster.answering()).nodes
     old = [name for name, answer in answers.items() if answer.cluster_version_known < JOBS_VERSION]
@@ -202,6 +203,7 @@ def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids
 
 
 def _is_serving(directory: Path, runner: Mapping[str, Any], claiming: Collection[int]) -> bool:
+    """Whether a new job runner has taken over. `claiming` has the pids of the job runners that take jobs."""
     report = deployments.read_report(directory, runner["name"])
     if report is not None and (report.services or report.consumers):
         return report.serving
@@ -209,5 +211,6 @@ def _is_serving(directory: Path, runner: Mapping[str, Any], claiming: Collection
 
 
 def _have_retired(directory: Path, names: Iterable[str]) -> bool:
+    """Whether the services and consumers of these job runners, if they have any, have stopped taking new work."""
     reports = filter(None, (deployments.read_report(directory, name) for name in names))
     return all(report.retired for report in reports if report.services or report.consumers)

@@ -56,7 +56,8 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
 
     Raises:
         Conflict: There is a cluster already, or foreign files.
-        InvalidInput: The input is invalid.
+        InvalidInput: The name, the group, the accept quorum or the preferred leader is invalid, or the path is not a
+            writable directory.
         PathTooLong: A socket path is too long for the operating system.
     """
     system.require_platform()
@@ -125,7 +126,7 @@ def remove_unfinished(directory: Path) -> None:
 
     Raises:
         Conflict: There are other files.
-        StorageError: Stored data cannot be read or written.
+        StorageError: A file cannot be removed.
     """
     foreign = sorted(set(os.listdir(directory)) - {run_files.CREATION_LOCK, "cluster.tmp", "lock", *_PARTS})
     remnant = (directory / run_files.REMNANT).exists()
@@ -177,7 +178,7 @@ def _sync_parents(path: Path) -> None:
     """Make a new directory's name durable, and those of its parents, which may be as new.
 
     Raises:
-        OSError: A system call failed.
+        OSError: A directory cannot be examined or synced.
     """
     path = path.resolve()
     device = path.stat().st_dev
@@ -201,7 +202,7 @@ def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple
     """Return the given settings that differ from the cluster's: name -> (current, given).
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A given setting is unknown, or its value is invalid.
     """
     make_settings(**{**msgspec.structs.asdict(settings), **given})
     if given.get("accept_quorum"):
@@ -261,11 +262,16 @@ def scale_arguments(nodes: int | None = None, workers: int | None = None) -> str
 
 
 def _said(name: str, value: Any) -> str:
+    """Format a setting's value for a message. An accept quorum of 0 is shown as "a majority"."""
     return "a majority" if name == "accept_quorum" and not value else repr(value)
 
 
 def balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...]:
-    """Return where to look for a user's policy: where this process would if it names one, and where it was before."""
+    """Return the directories from which to import a user's balancing policy; none for a built-in policy.
+
+    `given` is the newly requested policy, if any. The cluster's stored directories are kept unless the policy changes,
+    and this process's own are added when a policy is given or none are stored.
+    """
     stored = spec.settings.balance if spec is not None else Settings().balance
     if (given or stored) in config.BALANCERS:
         return ()
@@ -284,7 +290,7 @@ def check_balance(given: Mapping[str, Any], spec: ClusterSpec | None = None) -> 
         spec: the cluster that is to use it, if it exists already.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The policy's name is malformed, or the policy cannot be imported.
     """
     if "balance" in given and make_settings(balance=given["balance"]).balance not in config.BALANCERS:
         from zcluster.tasks.balancing import check_policy
@@ -300,7 +306,7 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
 
     Raises:
         Conflict: A setting that cannot change.
-        InvalidInput: The input is invalid.
+        InvalidInput: A setting is invalid, or the cluster's directory cannot be written.
     """
     different = differences(spec.settings, given)
     if not set(different) <= CHANGEABLE:
@@ -343,7 +349,7 @@ def _set_group(directory: Path, group: str) -> None:
     """Admit a group to a stopped cluster, or with "" only its owner.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The group or mode of a file cannot be changed.
     """
     permissions.set_access(directory, group, permissions.GROUP_READS)
     permissions.set_access(directory / "keys", group, permissions.GROUP_READS)

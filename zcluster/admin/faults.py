@@ -47,7 +47,8 @@ def links_of_partition(
         direction: of two sides, cut only the first one's outgoing or incoming links.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A side is empty, a node is on two sides, there is only one side, or a one-way cut has more than
+            two.
 
     >>> sorted(links_of_partition(["n1", "n2", "n3"], [["n1"], ["n2", "n3"]], direction="out"))
     [('n1', 'n2'), ('n1', 'n3')]
@@ -119,8 +120,8 @@ class NetworkFaults:
 
         Raises:
             Conflict: No link would be cut, or both ends of one are paused.
-            InvalidInput: The input is invalid.
-            Degraded: Some of the cluster's processes are unavailable.
+            InvalidInput: The cluster has one node, `seconds` is out of range, or a node has refused the order.
+            Degraded: Neither end of a link has confirmed the cut.
         """
         self.check_peers()
         until = _until(seconds)
@@ -210,7 +211,10 @@ class NetworkFaults:
             )
 
     def _check_kept(self, links: Iterable[Link], told: Collection[str], condition: str) -> None:
-        """Every link needs one end that keeps the cut. `condition` of those that were not told: paused or silent."""
+        """Raise an error if a link has neither end among `told`, the nodes that enforce the cut.
+
+        `condition` says why the others do not: "paused" gives `Conflict`, and "silent" gives `Degraded`.
+        """
         for pair in links:
             if not any(node in told for node in pair):
                 what = "neither node can cut the link between them"
@@ -225,8 +229,8 @@ class NetworkFaults:
         """Give an order that no peer enforces, so every named node must answer.
 
         Raises:
-            Conflict: The request conflicts with the current state.
-            Timeout: The time limit has passed.
+            Conflict: One of the nodes is down or paused.
+            Timeout: One of the nodes did not answer within ANSWER_S.
         """
         self.check_peers()
         if not names:
@@ -258,6 +262,7 @@ class NetworkFaults:
 
 
 def _both_ways(rule: Rule) -> tuple[Rule, Rule]:
+    """Return a rule for incoming messages together with its copy for outgoing ones."""
     return rule, Rule(rule.kind, "out", rule.peer, rule.until, rule.delay, rule.loss, rule.duplicate)
 
 

@@ -367,14 +367,14 @@ def _collect_digests(cluster: Access, timeout: float) -> tuple[Index, dict[str, 
 
 
 def _mark(cluster: Access, give_up: float) -> Index:
-    """Have a mark written.
+    """Have the leader commit a mark: a log entry at which every replica computes a digest of its state.
 
     Returns:
         The index of its entry.
 
     Raises:
         NoQuorum: No majority of the nodes is reachable.
-        Timeout: The time limit has passed.
+        Timeout: No leader has answered by the monotonic time `give_up`.
     """
     consequence = "there is no index at which to compare the replicas"
     return int(ask_leader(cluster, wire.WRITE, wire.MARK_FRAME, give_up, consequence=consequence)[0])

@@ -66,6 +66,7 @@ class _SecondImport(NamedTuple):
     code: dict[str, own_modules.Source]
 
     def functions(self) -> Mapping[str, Function]:
+        """Import the module in a new process, from the code of the first import, and return its job functions."""
         sys.path[:] = self.path
         sys.argv[:] = self.arguments
         own_modules.Importer(on_import=lambda name: None).use(self.code, changed_files=[])
@@ -82,10 +83,13 @@ def load(
         logs: show log records, unless the module sets up logging itself.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The module cannot be imported, its processes cannot start, or `workers` names a queue that it
+            lacks.
         WrongType: A value has the wrong type.
-        Conflict: The request conflicts with the current state.
-        Timeout: The time limit has passed.
+        Conflict: Two declarations have one name, the cluster has no workers for the jobs, or the router refuses the
+            program.
+            program.
+        Timeout: The router does not answer.
     """
     keep()
     sys.path.insert(0, os.getcwd())

@@ -84,8 +84,10 @@ class Signals:
 def use_env_file(path: Path) -> None:
     """Add a file's variables to this process's environment, replacing those of the same name.
 
+    The file's TZ and PYTHONPATH also take effect in this process.
+
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The file cannot be read, or is malformed.
     """
     variables = read_env_file(path)
     os.environ.update(variables)
@@ -127,6 +129,7 @@ def _pass_on_python(deployment: Deployment) -> None:
 
 
 def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
+    """Give this process the deployment's directory, import path and environment, and import its module."""
     try:
         os.chdir(deployment.directory)
     except OSError as error:
@@ -146,6 +149,11 @@ def _wait_until_deployed(directory: Path, number: int) -> None:
 
 
 def _serve(application: Application, grace_s: float, update_report: Callable[..., None]) -> None:
+    """Run the application until a signal has ended it, and keep its report to the supervisor up to date.
+
+    Every signal makes it stop taking new work. SIGTERM and SIGINT also interrupt the work in hand after `grace_s`.
+    """
+
     def keep_report_current() -> None:
         with suppress(Exception):  # the main thread raises it
             while not application.wait_ready(REPORT_S):
@@ -187,6 +195,7 @@ class _Reporter:
 
 
 def _report_failure(directory: Path, name: str, error: Exception) -> None:
+    """Log why the module could not start, and write that to the report that the supervisor reads."""
     message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
     report = Report(
         error=escape_lines(message),
@@ -199,6 +208,10 @@ def _report_failure(directory: Path, name: str, error: Exception) -> None:
 
 
 def main(arguments: list[str]) -> int:
+    """Load a deployment's module, report the outcome, and run it until a signal. Return the exit code.
+
+    A candidate of a deploy takes no work until the supervisor has committed the deploy.
+    """
     check_arguments(arguments, "zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT")
     directory, name = Path(arguments[0]), arguments[1]
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
@@ -244,10 +257,12 @@ class _ExitLimit:
         signal.alarm(THREADS_S)
 
     def _note_end_of_threads(self) -> None:
+        """Give the exit handlers the rest of EXIT_S. Runs as the first exit handler."""
         signal.signal(signal.SIGALRM, self._give_up_handlers)
         signal.alarm(signal.alarm(0) + EXIT_S - THREADS_S)
 
     def _give_up_threads(self, number: int, frame: FrameType | None) -> None:
+        """Run the exit handlers and end the process. Called by the alarm if threads have outlasted THREADS_S."""
         others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
         names = ", ".join(f"the thread {thread.name}" for thread in others if not thread.daemon)
         try:
@@ -258,6 +273,7 @@ class _ExitLimit:
             os._exit(self._exit_code)
 
     def _give_up_handlers(self, number: int, frame: FrameType | None) -> None:
+        """End the process. Called by the alarm if the exit handlers have outlasted EXIT_S."""
         try:
             LOGGER.info("the job runner has stopped, and no longer waits for the exit handlers of its module")
             sys.stdout.flush()

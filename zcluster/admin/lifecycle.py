@@ -111,7 +111,7 @@ def up(
 
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
-    """Start, resume and reconnect all nodes.
+    """Undo all faults in a running cluster: resume paused processes, heal the network, and start nodes that are down.
 
     Returns:
         The names of the `started` and the `resumed` processes.
@@ -179,7 +179,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
 
     Raises:
         Conflict: `purge`: the directory holds foreign files.
-        StorageError: Stored data cannot be read or written.
+        StorageError: `purge`: a file cannot be removed.
     """
     directory = find_directory(name).absolute()
     guests.require_owner(directory, "stop or remove it")

@@ -183,7 +183,7 @@ class LocalCluster(Cluster):
         return self._closed
 
     def down(self, timeout: float = 10.0, *, purge: bool = False) -> bool:
-        """Close the cluster; with `purge`, also remove its data."""
+        """Close the cluster, and return whether it was open. `purge` also removes its data; `timeout` is ignored."""
         ran = not self._closed
         self.close()
         if purge and os.getpid() == self._creator_pid:
@@ -249,6 +249,7 @@ class _Guardian:
         self._thread.start()
 
     def _watch(self) -> None:
+        """Wait for each supervisor's exit and start the next, until `stop` is called or the cluster has stopped."""
         while True:
             supervisor = self._control.supervisor()
             if supervisor is None:

@@ -55,6 +55,8 @@ Progress = Callable[[str, dict[str, Any]], None]
 def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     """Return the cluster's status.
 
+    This starts a new supervisor if the old one has died, and records an event if the replicas' states differ.
+
     Args:
         measured: include the age, processor time and memory of each process.
         complete: include the actors, the jobs, the services, the consumers' lag and the outdated processes.
@@ -297,7 +299,9 @@ def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[Chang
 
 
 def _wait_version(access: Access, give_up: float) -> None:
-    """Wait until the highest cluster version that all nodes know is in force, just after the leader has heard them all.
+    """Wait until the newest cluster version that all nodes support is in force, or until `give_up`.
+
+    The leader raises the version just after it has heard from all nodes. If one does not answer, this does not wait.
 
     A value that is written earlier would not keep the revision that its `put` returned.
     """
@@ -339,7 +343,7 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
 
     Raises:
         NoQuorum: the nodes' own answers, or their processes, show that there is no quorum.
-        Timeout: the answer is only late.
+        Timeout: no leader has answered by `give_up`, although enough nodes are running.
     """
     while True:
         try:

@@ -137,6 +137,7 @@ def force_new(
 
 
 def _refuse_running(cluster: Cluster) -> None:
+    """Raise `Conflict` if the cluster is running, with the fixes that might make a recovery unnecessary."""
     if cluster.running:
         command = config.command(cluster.directory)
         fixes = cluster.describe().fix_details
@@ -150,6 +151,7 @@ def _refuse_running(cluster: Cluster) -> None:
 
 
 def _place_aside(directory: Path) -> Path:
+    """Return an unused path, `<name>.before-<time>`, at which to keep the old cluster. Nothing is moved here."""
     stamp = time.strftime("%Y%m%d-%H%M%S")
     base = f"{directory.name[:40]}.before-{stamp}"
     for name in (base, *(f"{base}-{number}" for number in range(2, 100))):
@@ -275,6 +277,7 @@ def _sound_and_enough(findings: dict[str, Finding], settings: Settings) -> list[
 
 
 def _furthest(findings: dict[str, Finding], settings: Settings) -> Finding | None:
+    """Return the usable node whose log is the most advanced, or None if no node is usable."""
     usable = [f for f in findings.values() if f.usable]
     return max(usable, key=lambda f: _reach(f, settings.engine), default=None)
 

@@ -25,7 +25,10 @@ class Reloader:
         self._files = set(files)
 
     def add_error(self, error: BaseException | None) -> None:
-        """Watch the files of a failed import, whose modules do not exist, and the directory's own modules."""
+        """Also watch the files in a failed import's traceback, and the .py files of the working directory.
+
+        A module whose import has failed is not in `sys.modules`, so `wait` would not find it.
+        """
         self._files.update(entry.path for entry in os.scandir(self._directory) if entry.name.endswith(".py"))
         while error is not None:
             files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]

@@ -246,7 +246,7 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
             left of it however this process ends.
 
     Raises:
-        StorageError: Stored data cannot be read or written.
+        StorageError: The pipe cannot be read, or its data cannot be stored.
     """
     if isinstance(source, Path):
         source = source.expanduser().absolute()
@@ -263,6 +263,7 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
 
 
 def _receive(source: Path | BinaryIO, beside: Path, copying: Copying) -> IO[bytes]:
+    """Copy a backup from a pipe into an unnamed file on the disk of `beside`, and return that file, still open."""
     place = next(parent for parent in (beside.absolute(), *beside.absolute().parents) if parent.is_dir())
     try:
         with (

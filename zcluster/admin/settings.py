@@ -128,9 +128,9 @@ def _check_ready(cluster: Cluster, setting: str) -> None:
     """Refuse a change that the cluster could not complete.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: A node still runs a release that cannot change settings.
         NoQuorum: No majority of the nodes is reachable.
-        Degraded: Some of the cluster's processes are unavailable.
+        Degraded: The change needs every node, and one does not answer or is being repaired.
     """
     command = config.command(cluster.directory)
     status = look(cluster, measured=False)

@@ -53,10 +53,10 @@ def describe_new(earlier: dict[int, os.stat_result], socket_directory: str) -> l
 
 
 def _describe(descriptor: int, status: os.stat_result, others: Collection[int], socket_directory: str) -> str:
-    """Return an empty text for a descriptor that does no harm.
+    """Describe a descriptor that forks cannot share. Return "" for one that they can.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The descriptor cannot be examined, or has been closed.
     """
     if stat.S_ISSOCK(status.st_mode):
         return _describe_socket(descriptor, socket_directory)
@@ -74,6 +74,7 @@ def _is_write_only(descriptor: int) -> bool:
 
 
 def _has_own_writer(pipe: os.stat_result, descriptors: Collection[int]) -> bool:
+    """Whether one of this process's descriptors is the write end of the pipe."""
     for descriptor in descriptors:
         try:
             if os.path.samestat(os.fstat(descriptor), pipe) and _is_write_only(descriptor):
@@ -84,6 +85,7 @@ def _has_own_writer(pipe: os.stat_result, descriptors: Collection[int]) -> bool:
 
 
 def _describe_socket(descriptor: int, socket_directory: str) -> str:
+    """Describe a stream socket that forks cannot share. Return "" for other types, and for the cluster's sockets."""
     # With a default timeout, a new socket object would make the descriptor non-blocking.
     is_blocking = os.get_blocking(descriptor)
     wrapper = socket.socket(fileno=descriptor)
