@@ -46,6 +46,11 @@ def describe_capacities(
 
 
 def _of_nodes(initial: Settings, replies: list[NodeReply]) -> list[Capacity]:
+    """Return the capacities of the store, as the node that has applied the most reports them.
+
+    Watches and stream readers are those of the node that has the most. `initial` supplies the limits that an older node
+    does not report.
+    """
     newest = max(replies, key=lambda reply: reply.last_applied)
 
     def capacity(name: str, setting: str, used: int) -> Capacity:

@@ -43,6 +43,7 @@ def explain_jobs(
 
 
 def _of_deployments(ignored: str | None, inactive: Sequence[Deployment]) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Explain a file of deployments that is ignored, and each deployment that only the original cluster ran."""
     if ignored:
         problem = Problem("job_deployments_ignored", facts={"reason": ignored})
         if inactive:
@@ -72,6 +73,7 @@ def _parts_text(deployment: Deployment) -> str:
 
 
 def _of_runners(runners: Sequence[JobRunner]) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Yield the most important problem of each job runner that has one, with its fix."""
     see_log = Fix("logs", ("jobs",))
     for runner in runners:
         name = (runner.name,)

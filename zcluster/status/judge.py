@@ -242,6 +242,7 @@ def _start_fixes(status: Status) -> list[Fix]:
 
 
 def _fix_failure(node: NodeStatus, directory: str, can_wipe: bool) -> Fix:
+    """Return the fix for a node that refuses to start: a wipe if its data is lost, or else a step before `start`."""
     if node.failure_code == DATA_LOST and can_wipe:
         return Fix("start", (node.name, "--wipe"))
     first = _FIRST.get(node.failure_code or "", "restore_data")

@@ -137,7 +137,7 @@ def _shares_text(loss: float, duplicate: float) -> str:
 
 
 def _alike(facts: Mapping[str, _Fact]) -> list[tuple[_Fact, list[str]]]:
-    """Group the nodes that share a fact, in name order."""
+    """Group the nodes that have equal values, as (value, nodes), in the mapping's order."""
     found: dict[_Fact, list[str]] = {}
     for name, fact in facts.items():
         found.setdefault(fact, []).append(name)

@@ -43,7 +43,7 @@ class Reply(msgspec.Struct, kw_only=True):
         """Check and convert a decoded message.
 
         Raises:
-            Conflict: The request conflicts with the current state.
+            Conflict: A field is missing or has another type, as in a message from an incompatible release.
         """
         try:
             return msgspec.convert({**sent, **cls._read_parts(sent), "sent": sent}, cls)
