@@ -146,6 +146,7 @@ def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:
 
 
 def _by_label(metric: str, first_label: str, values: Mapping[str, float | Durations]) -> Iterator[Sample]:
+    """Yield a sample for each item of `values`, labelled with `first_label` and the item's key."""
     return (Sample(metric, (first_label, label), value) for label, value in sorted(values.items()))
 
 
@@ -313,7 +314,7 @@ class Collector:
         self._cluster = cluster
 
     def collect(self) -> Iterable[Family]:
-        """Yield every metric that currently has a value; nothing if the cluster no longer exists."""
+        """Return every metric that currently has a value; nothing if the cluster no longer exists."""
         try:
             samples = list(collect(self._cluster))
         except NotRunning:
@@ -322,6 +323,7 @@ class Collector:
 
 
 def families(cluster: str, samples: Iterable[Sample]) -> list[Family]:
+    """Group samples by metric into the families of `prometheus_client`, and add the label `cluster` to each."""
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
     found: dict[str, Any] = {}

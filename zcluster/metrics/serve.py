@@ -70,7 +70,7 @@ def read_secret(directory: Path) -> str:
     """Return the cluster's metrics token, creating it if necessary.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The token's file cannot be read or created.
     """
     path = directory / SECRET_FILE
     with suppress(FileNotFoundError):
@@ -91,10 +91,10 @@ def read_secret(directory: Path) -> str:
 
 
 def scrape_configuration(cluster: str, directory: Path, port: int) -> str:
-    """Return a job for Prometheus' `scrape_configs`.
+    """Return a job for Prometheus' `scrape_configs`, and create the token's file if it is missing.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The token's file cannot be read or created.
     """
     read_secret(directory)
     return f"""\
