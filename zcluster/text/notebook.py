@@ -117,7 +117,7 @@ def _notebook() -> tuple[Callable[[str], Any], Callable[..., Any]]:
     """Return IPython's functions that wrap HTML and display it.
 
     Raises:
-        NotSupported: The request is not supported here.
+        NotSupported: IPython is not installed, or this process is not a notebook's kernel.
     """
     try:
         from IPython import get_ipython
