@@ -48,6 +48,7 @@ def actors(ctx: click.Context, app: App, ended: bool) -> None:
 
 
 def _label(actor: ActorStatus) -> str:
+    """Return the start of the note that gives an actor's `cause`, such as "model ended"."""
     return f"{actor.name or actor.id} {'ended' if actor.state in ('ending', 'dead') else 'lost its process'}"
 
 

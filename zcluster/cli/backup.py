@@ -31,6 +31,7 @@ STDIO_NAMES: Final = (STDIO, "/dev/stdout")
 
 
 def backup_source(file: str) -> Path | BinaryIO:
+    """Return the backup to read: a path, or standard input for `-`, which must not be a terminal."""
     if file != STDIO:
         return Path(file)
     if sys.stdin is None or sys.stdin.isatty():
@@ -39,6 +40,7 @@ def backup_source(file: str) -> Path | BinaryIO:
 
 
 def _target(app: App, file: str) -> Path | BinaryIO:
+    """Return where to write the backup: a path, or standard output. With the latter, messages go to standard error."""
     if file not in STDIO_NAMES:
         return Path(file)
     if sys.stdout.isatty():

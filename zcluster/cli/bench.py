@@ -66,6 +66,7 @@ _LOAD_OPTIONS: Final = (
 
 
 def load_options(function: F) -> F:
+    """Add the options that `bench kv`, `tasks` and `streams` share to a command. Use it as a decorator."""
     for option in reversed(_LOAD_OPTIONS):
         function = option(function)
     return function
@@ -362,7 +363,9 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
 def _conclude(
     app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], runs: Sequence[tuple[str, Result]]
 ) -> int:
-    """Emit and keep the JSON, say what was missed. If no run has completed anything, no file is replaced.
+    """Print and save a result's JSON, and report empty runs and missed objectives.
+
+    The file of --output is not written if no run has completed a request.
 
     Args:
         runs: every run with its name, which is empty for the running cluster.
@@ -476,7 +479,7 @@ def plan_engines(engine: str, given: dict[str, Any], load: Load, work: KvWork) -
 
 
 class Teller:
-    """Tells people how it goes on: a line a round and a kill, and one that is drawn over."""
+    """Prints the progress of `run_rounds`: a line for each round and each kill, and a status line that is redrawn."""
 
     def __init__(self, app: App, rounds: int) -> None:
         self._app = app
@@ -486,6 +489,7 @@ class Teller:
         return f"round {number}/{self._rounds} {engine}"
 
     def starts(self, number: int, engine: str) -> OnProgress:
+        """Announce that a round's cluster is starting, and return the callback that shows the round's progress."""
         from zcluster.bench.report import progress_line
 
         title = self._title(number, engine)
@@ -498,6 +502,7 @@ class Teller:
         return on_progress
 
     def measured(self, number: int, engine: str, result: Result, seconds: float) -> None:
+        """Print the throughput, latency and errors of a finished round."""
         from zcluster.bench.report import ms_text
 
         latency = result.latency
@@ -510,13 +515,17 @@ class Teller:
         self._app.step(self._title(number, engine), figures, seconds)
 
     def killed(self, number: int, engine: str, kill: int, outage: Outage) -> None:
+        """Print how long the service was interrupted after one kill of the leader."""
         title = f"{self._title(number, engine)}, kill {kill}"
         self._app.step(title, f"{outage.ms:9,.1f} ms without service ({leader_word(engine)} killed)")
 
 
 class Outcome(NamedTuple):
-    """encoded: the object for --json. missed: a sentence for each objective that was. runs: each round with its
-    name. cut_short: what ended it early."""
+    """The result of `measure_engines`.
+
+    `encoded` is the object for --json. `missed` has a sentence for each missed objective, and `runs` each round with
+    its name. `cut_short` is the exception that ended the benchmark early, if any.
+    """
 
     encoded: dict[str, Any]
     missed: list[str]

@@ -36,6 +36,7 @@ CALLERS: Final = "1, 2, 4, …"
 
 
 def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: str, text: str) -> Callable[[F], F]:
+    """Return a click option for a cluster setting that takes several values, repeated or separated by commas."""
     return click.option(*flags, type=Values(kind), multiple=True, callback=distinct_values, metavar=metavar, help=text)
 
 
@@ -171,6 +172,7 @@ def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> P
 
 
 def _progress_of(app: App, label: str) -> OnProgress:
+    """Return a callback that redraws a step's progress, and raises `BrokenPipeError` if the output has no reader."""
     from zcluster.bench.report import progress_line
 
     def on_progress(progress: Progress) -> None:

@@ -83,7 +83,7 @@ def call(
 
 
 def _wrapped(argument: Any) -> Any:
-    """Wrap a string too, because its parameter may be a date or a path."""
+    """Wrap a string in a `ShellArgument`, since its parameter may be a date or a path. Other values already are."""
     from zcluster.jobs.shell_arguments import ShellArgument
 
     return ShellArgument(argument, argument) if isinstance(argument, str) else argument
@@ -105,7 +105,7 @@ def _wait(future: ActorFuture[Any], name: str, timeout: float | None) -> Any:
 
     Raises:
         _CallFailed: The service's call has failed.
-        Timeout: The time limit has passed.
+        Timeout: There is no result within `timeout` seconds. A call that has not begun is cancelled.
     """
     from concurrent.futures import CancelledError
 
@@ -130,7 +130,7 @@ def _read(items: Items[Any], name: str, timeout: float | None) -> Iterator[Any]:
 
     Raises:
         _CallFailed: The service's call has failed.
-        Timeout: The time limit has passed.
+        Timeout: The next item does not arrive within `timeout` seconds.
     """
     from zcluster.errors import Timeout
 
@@ -146,6 +146,7 @@ def _read(items: Items[Any], name: str, timeout: float | None) -> Iterator[Any]:
 
 
 def _show(app: App, name: str, result: Any) -> None:
+    """Print a result: a string as it is, and any other value as JSON if it can be encoded."""
     if isinstance(result, str):
         show_result(app, name, result)
         return

@@ -176,6 +176,7 @@ class _Watcher:
         )
 
     def done(self, done: Done) -> None:
+        """Print the line of a fault that has ended."""
         self._app.clear_transient()
         self._app.say(done_line(done))
 

@@ -158,6 +158,7 @@ def _confirm(app: App, cluster: Cluster, name: str, value: Any) -> None:
 
 
 def _outcome(name: str, value: Any, change: Change) -> str:
+    """Return the sentence that tells a setting's new value, and when it takes effect."""
     if value == change.previous and not change.restarted:
         return f"{name} is already {as_toml(value)}"
     how = {
@@ -171,6 +172,7 @@ def _outcome(name: str, value: Any, change: Change) -> str:
 
 
 def _warn_of_little_room(app: App, cluster: Cluster, name: str) -> None:
+    """Warn if a capacity that the setting `name` limits is already nearly or fully used."""
     from zcluster.admin.operations import look
     from zcluster.status.capacities import NEAR_PERCENT
 

@@ -38,6 +38,7 @@ def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout
 
 
 def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None:
+    """Delete all keys with a prefix, after asking on a terminal, or only list them. Exit 9 if there are none."""
     from zcluster.client.kv.bulk import delete_all
 
     if not (prefix or dry_run or app.yes or app.can_ask):  # as from --prefix "$UNSET"

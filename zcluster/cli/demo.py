@@ -100,7 +100,7 @@ class Writer(threading.Thread):
             self.reached.set()
 
     def wait(self, timeout_s: float) -> bool:
-        """Until the next milestone.
+        """Wait until the next milestone of acknowledged writes, and return whether it was reached in time.
 
         Raises:
             Exception: Whatever ended the writer.
@@ -182,6 +182,7 @@ def demo(ctx: click.Context, app: App, nodes: int, workers: int, engine: Engine)
 
 
 def _count(app: App, client: Client, story: Story) -> Counter[str]:
+    """Count the words in the standard library with tasks, note the figures in `story`, and return the counts."""
     from zcluster.cli.demo_task import count_words
 
     began = time.monotonic()
@@ -221,7 +222,7 @@ def _write(app: App, client: Client, counts: Counter[str], story: Story) -> dict
 
 
 def _kill(app: App, cluster: LocalCluster, client: Client, written: dict[str, bytes], story: Story) -> None:
-    """SIGKILL to the leader while a writer goes on; what it had acknowledged is added to `written`."""
+    """Kill the leader while a `Writer` runs, and measure the outage. Its acknowledged writes are added to `written`."""
     writer = Writer(client)
     writer.start()
     try:
@@ -250,7 +251,7 @@ def _kill(app: App, cluster: LocalCluster, client: Client, written: dict[str, by
 
 
 def _read_back(app: App, client: Client, written: dict[str, bytes], story: Story) -> None:
-    """Every acknowledged key, linearizably, from the cluster that has lost its leader."""
+    """Read every acknowledged key after the crash, and note in `story` those that are missing or wrong."""
     began = time.monotonic()
 
     async def get_all() -> list[bytes | None]:
@@ -267,6 +268,7 @@ def _read_back(app: App, client: Client, written: dict[str, bytes], story: Story
 
 
 def _rejoin(app: App, cluster: LocalCluster, story: Story) -> None:
+    """Start the killed node again, and measure the time until the cluster is healthy."""
     began = time.monotonic()
     app.transient(f"   starting {story.killed} again …")
     cluster.start(story.killed)
@@ -276,7 +278,7 @@ def _rejoin(app: App, cluster: LocalCluster, story: Story) -> None:
 
 
 def _kill_job(app: App, client: Client, story: Story) -> None:
-    """SIGKILL to the process that runs a job, between two of its steps."""
+    """Run a job, kill its process between two steps, and check that it finishes without repeating the first step."""
     from zcluster.cli import demo_job
 
     app.transient("   starting a job …")

@@ -74,6 +74,7 @@ def check_system() -> Finding:
 
 
 def check_pidfd() -> Finding:
+    """Report whether pidfds or the slower portable mode are in use. Both count as OK."""
     if WHY_PORTABLE:
         return Finding("pidfd", OK, f"not used: portable mode, which is slower, because {WHY_PORTABLE}")
     return Finding("pidfd", OK, "available: a killed leader is detected immediately")
@@ -97,6 +98,7 @@ def check_facilities() -> Finding:
 
 
 def check_boot_id() -> Finding:
+    """Report the machine's boot id. If it cannot be read, `_attempt` turns the exception into a failure."""
     return Finding("boot id", OK, boot_id())
 
 
@@ -112,7 +114,7 @@ def check_libraries() -> Finding:
 
 
 def check_installation() -> Finding:
-    """Which distributions there are of the package `zcluster`: the index gives that name to another project."""
+    """Warn if another installed distribution shares the package `zcluster`. On PyPI that name is another project's."""
     from importlib import metadata
 
     def find(name: str) -> metadata.Distribution | None:
@@ -139,6 +141,7 @@ def check_installation() -> Finding:
 
 
 def check_home() -> Finding:
+    """Check that the directory for clusters is writable. Warn if it is in memory or on a network file system."""
     from zcluster.config import home
 
     path = home()
@@ -160,7 +163,7 @@ def check_home() -> Finding:
 
 
 def check_settings() -> Finding:
-    """The settings that `up` would find in files and in the environment."""
+    """Check the settings that `up` would find in files and in the environment, and name their sources."""
     from zcluster.errors import Error
 
     try:
@@ -174,7 +177,7 @@ def _new_settings() -> tuple[Settings, list[str]]:
     """The settings of a new cluster, and where they come from.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A settings file or variable is invalid, or the settings do not fit together.
     """
     from zcluster.cli.shared.settings import gather
     from zcluster.config import check_accept_quorum, make_settings
@@ -206,7 +209,7 @@ def check_cluster(name: str) -> Finding:
 
 
 def check_sockets() -> Finding:
-    """The longest socket path of a cluster. The directory is made as `up` would, but for a name that none can have."""
+    """Check that a cluster's longest socket path fits the system's limit, using a trial directory that is removed."""
     from zcluster import config
     from zcluster.errors import Error
 
@@ -319,6 +322,7 @@ def examine(name: str) -> list[Finding]:
 
 
 def _attempt(check: Callable[[], Finding]) -> Finding:
+    """Run a check, and turn any exception into a failed finding that is named after the check's function."""
     try:
         return check()
     except Exception as error:

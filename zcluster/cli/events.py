@@ -65,6 +65,7 @@ def events(app: App, follow: bool, count: int) -> None:
 
 
 def _show_event(app: App, found: list[Event], teller: Teller) -> None:
+    """Print a batch of events, each as a line of text or of JSON, and flush the output."""
     from zcluster.events import encode
 
     for event in found:
@@ -169,6 +170,7 @@ def _membership(event: Event) -> str:
 
 # -- faults of the network --------------------------------------------------------------------------------------------
 def _until(event: Event) -> str:
+    """Return the suffix that tells how long a fault lasts, or "" if it has no time limit."""
     seconds = event.get("seconds")
     if seconds is None:
         return ""
@@ -347,6 +349,7 @@ class Teller:
         self._before: int | None = None
 
     def line(self, event: Event) -> str:
+        """Format an event, and remember its time for the gap that the next line shows."""
         ms = event["time_ms"]
         clock = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(ms / 1000)) + f".{ms % 1000:03d}"
         now = event.get("monotonic_ns")

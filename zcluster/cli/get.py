@@ -23,7 +23,7 @@ def parse_consistency(text: str) -> Any:
     """Parse `linearizable`, `lease`, `eventual` or `bounded:50ms` for `kv.get`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The text is none of these.
     """
     from zcluster.errors import InvalidInput
 

@@ -218,6 +218,7 @@ def _checkpoint(engine: str, checkpoint: CheckpointFile) -> str:
 
 
 def _files(files: StoredSegments | SegmentFiles) -> list[str]:
+    """Return the parts of the row about a node's stream segments; none if it has no segments."""
     if isinstance(files, StoredSegments):
         files = SegmentFiles(count=files.count, bytes=files.bytes, damaged=files.damaged or 0)
     if not files.count and not files.fetching and not files.damaged:

@@ -219,6 +219,7 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
 
 
 def _show_update(app: App, info: JobInfo) -> None:
+    """Print one change of a job's state or progress, for `show --follow`."""
     if app.json:
         click.echo(json_line({"version": VERSION, **_job_fields(info)}))
     note = info.waiting_for or ("" if info.progress is None else repr(info.progress))

@@ -52,6 +52,7 @@ def parse_call(arguments: Sequence[str], keywords: Sequence[str]) -> tuple[list[
 
 
 def _parse_one(text: str) -> Any:
+    """Parse an argument as JSON. A value that is not a string is wrapped together with the text that was typed."""
     from zcluster.cli.submit import parse_argument
     from zcluster.jobs.shell_arguments import ShellArgument
 

@@ -158,6 +158,7 @@ class _Job:
         return code
 
     def _acquire(self, timeout: float | None) -> int:
+        """Say who holds the lock, if it is held, then wait for it. Return its fencing token."""
         from zcluster.errors import NoQuorum, Timeout
 
         waiting = f"waiting for lock {line_text(self._name)}"
@@ -169,6 +170,7 @@ class _Job:
         return self._lock.acquire(timeout)
 
     def _start(self, environment: dict[str, str]) -> None:
+        """Let the keeper execute the command. Raise `InvalidInput` if it cannot be executed."""
         from zcluster.errors import InvalidInput
 
         self._app.clear_transient()  # the terminal is the command's now

@@ -59,6 +59,10 @@ def caller_environment() -> dict[str, str]:
 
 
 def _ignored_by_caller() -> set[int]:
+    """Return the signals that the calling program ignores, so that the command can ignore them too.
+
+    Python itself ignores SIGPIPE and SIGXFSZ, so their original state comes from ZCLUSTER_IGNORED_SIGNALS.
+    """
     ignored = {int(number) for number in (*PASSED_ON, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
     with suppress(ValueError):
         mask = int(os.environ.get("ZCLUSTER_IGNORED_SIGNALS", "0"), 16)
@@ -91,12 +95,13 @@ def kill_descendants(spared: Collection[psutil.Process] = ()) -> None:
 
 
 def _exit_code(status: int) -> int:
+    """Convert a wait status to a shell's exit code: 128 plus the signal's number if a signal ended the process."""
     code = os.waitstatus_to_exitcode(status)
     return 128 - code if code < 0 else code
 
 
 def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int | None) -> int:
-    """Run `keep` in the keeper. To be called in a process without other threads.
+    """Fork the keeper and run `keep` in it, while this process becomes the front. It must have no other threads.
 
     Args:
         keep: takes the lock, uses the keeper, and returns the exit code.
@@ -127,6 +132,10 @@ def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int 
 
 
 def _be_front(keeper: int, answers: int, awaited: set[signal.Signals], others: list[psutil.Process]) -> int:
+    """Pass signals on to the keeper until it exits or sends an exit code through the pipe `answers`. Return the code.
+
+    If the keeper was killed, all descendants are killed too, except `others`, which this process had before.
+    """
     while True:
         number, from_terminal = platform.wait_signal(awaited)
         if number != signal.SIGCHLD:
@@ -143,7 +152,7 @@ def _be_front(keeper: int, answers: int, awaited: set[signal.Signals], others: l
 
 
 class Keeper:
-    """The keeper's side.
+    """The state of the keeper process, which starts the command and ends its process tree if the lock is lost.
 
     Attributes:
         front: the front's process id.
@@ -172,6 +181,10 @@ class Keeper:
         ignored: set[int],
         mask: set[int | signal.Signals],
     ) -> int:
+        """Run the keeper: fork the command's process, install the signal handlers, and return the exit code of `keep`.
+
+        The forked process waits until `start` is called. All descendants that are left at the end are killed.
+        """
         _descendants.adopt()
         keeper = os.getpid()
         self._command = os.fork()  # now, while there is no other thread; it waits for `start`
@@ -196,17 +209,18 @@ class Keeper:
             kill_descendants()
 
     def _on_signal(self, number: int, frame: object) -> None:
+        """Abort the wait for the lock by raising. Later signals, and every SIGCHLD, are queued for `_supervise`."""
         if self._waits_for_lock and number != signal.SIGCHLD:
             self._waits_for_lock = False  # the next signal must not interrupt the cleanup
             raise KeyboardInterrupt if number == signal.SIGINT else Signalled(number)
         self._events.put(number)
 
     def wake(self) -> None:
-        """Check the lock now. From any thread."""
+        """Interrupt the wait in `_supervise`, so that the lock is checked at once. Safe from any thread."""
         self._events.put(signal.SIGCHLD)
 
     def start(self, environment: Mapping[str, str]) -> None:
-        """Start the command.
+        """Give the keeper its own session, and send the environment to the waiting child, which runs the command.
 
         Raises:
             OSError: If it cannot be executed.
@@ -265,7 +279,11 @@ class Keeper:
         return True
 
     def _supervise(self, seconds_left: float, margin_s: float) -> None:
-        """Act on the lock's state, then on the next signal, if one comes soon."""
+        """End the process tree if the lock is about to expire, then wait briefly for one signal and handle it.
+
+        The front's death ends the tree, and so do SIGTERM and SIGHUP during `linger`. Otherwise a signal is passed on
+        to the command.
+        """
         if seconds_left <= margin_s and not self.lost:
             self.lost = True
             self._end_tree(seconds_left or LOST_END_S)
@@ -290,6 +308,7 @@ class Keeper:
                     os.kill(self._command, number)
 
     def _end_tree(self, grace_s: float) -> None:
+        """Send SIGTERM to all descendants, once, and have `_supervise` send SIGKILL within `grace_s` at the latest."""
         kill_at = time.monotonic() + grace_s
         if self._kill_at is None:
             _signal_descendants(signal.SIGTERM)

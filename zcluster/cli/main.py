@@ -291,6 +291,7 @@ class Root(_Suggesting):
         return code
 
     def _run(self, app: App, arguments: list[str], extra: dict[str, Any]) -> int:
+        """Run the command, or answer a shell's completion request. Report any error, and return the exit code."""
         instruction = os.environ.get(COMPLETE_VARIABLE)
         if instruction:
             from click.shell_completion import shell_complete
@@ -321,7 +322,10 @@ class Root(_Suggesting):
 
 
 def _checked_against_status(app: App, error: BaseException) -> BaseException:
-    """A client cannot tell a lost quorum from its own lack of processor time. The cluster's status can."""
+    """Replace a client's `NoQuorum` by `Timeout` if the cluster's status shows a quorum and a leader.
+
+    A client cannot tell a lost quorum from its own lack of processor time. Any other error is returned unchanged.
+    """
     from zcluster.errors import Error, NoQuorum, Timeout
 
     if not isinstance(error, NoQuorum) or app.connected_to is None:
@@ -415,7 +419,10 @@ def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
 
 
 def _close_streams(code: int) -> int:
-    """Flush what is buffered, so that a reader that is gone is noticed here and not while the interpreter ends."""
+    """Flush standard output, and return the exit code: `code`, or 1 if a successful command's output cannot be written.
+
+    Flushing here notices a closed pipe, which is no error, before the interpreter would complain of it at its exit.
+    """
     try:
         sys.stdout.flush()
     except BrokenPipeError:
@@ -429,6 +436,7 @@ def _close_streams(code: int) -> int:
 
 
 def _discard_output() -> None:
+    """Redirect standard output to /dev/null, so that later writes and the final flush cannot fail."""
     try:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except (OSError, ValueError):
@@ -498,6 +506,7 @@ def show_help(ctx: click.Context, app: App, names: tuple[str, ...]) -> None:
 
 @click.pass_context
 def _without_verb(ctx: click.Context) -> None:
+    """Print the help if no command was given. With --json that is a usage error."""
     if ctx.invoked_subcommand is None:
         if ctx.ensure_object(App).json:
             raise click.UsageError("no command given")
@@ -508,7 +517,7 @@ root.callback = _without_verb
 
 
 def _void() -> io.TextIOWrapper:
-    """A stream that forgets; open until the process ends."""
+    """Return a text stream to /dev/null, which stays open until the process ends."""
     return io.TextIOWrapper(io.FileIO(os.devnull, "w"))
 
 

@@ -97,6 +97,7 @@ class _TakesHadoopOptions(Verb):
 
 
 def _assignments(ctx: click.Context, parameter: click.Parameter, texts: Sequence[str]) -> list[tuple[str, str]]:
+    """Split each NAME=VALUE of an option into a pair. This is a click callback."""
     for text in texts:
         if "=" not in text[1:]:
             raise click.BadParameter(f"expected NAME=VALUE, not {text!r}")

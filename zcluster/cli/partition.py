@@ -77,4 +77,5 @@ def partition(
 
 
 def say_end(app: App, seconds: float | None) -> None:
+    """Tell the user when a network fault ends by itself, or else how to end it."""
     app.say(f"it heals automatically in {seconds_text(seconds)}" if seconds else f"end it: {app.command} heal")

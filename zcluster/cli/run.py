@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster) -> None:
-    """Let `zcluster.connect()` mean this cluster for a program with that environment."""
+    """Change `environment` so that `zcluster.connect()` without arguments connects to this cluster."""
     at_path = os.sep in app.name  # which may come from this very environment
     environment["ZCLUSTER_NAME"] = cluster.name
     environment.pop("ZCLUSTER_DIRECTORY", None)  # inside a task it names the task's own cluster, and would win

@@ -52,6 +52,7 @@ def shell(ctx: click.Context, app: App) -> None:
 
 
 def _converse(namespace: dict[str, Any], greeting: str) -> None:
+    """Run an interactive Python prompt in `namespace`, with Python's usual history and completion."""
     import code
 
     prepare = getattr(sys, "__interactivehook__", None)  # what `python` itself does before its prompt; see `site`

@@ -41,6 +41,7 @@ def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
 
 
 def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
+    """Erase the data of the one named node, after asking on a terminal. The caller starts the node."""
     names = {*cluster.nodes, *(f"n{i + 1}" for i in range(cluster.spec.settings.nodes))}  # one may just be being wiped
     if len(nodes) != 1 or nodes[0] not in names:
         raise click.UsageError(f"--wipe takes the name of one node: {', '.join(cluster.nodes)}")

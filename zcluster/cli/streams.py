@@ -234,7 +234,7 @@ class Appender:
         """Append all of the lines or none.
 
         Raises:
-            InvalidInput: The input is invalid.
+            InvalidInput: With `keyed`, a line has no tab, or its key is not UTF-8.
             Exception: The errors of `Stream.append_all`.
         """
         from zcluster.errors import Error, Unknown
@@ -317,6 +317,7 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
 
 
 def _without_byte_order_mark(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the chunks without a leading UTF-8 mark. Raise `InvalidInput` for a mark of UTF-16 or UTF-32."""
     from zcluster.errors import InvalidInput
 
     start = b""
@@ -404,7 +405,7 @@ def _follow(reader: Reader, timeout: float | None) -> Iterator[Record]:
     """Yield records until the output loses its reader, and flush it after each.
 
     Raises:
-        Timeout: The time limit has passed.
+        Timeout: No record arrives for `timeout` seconds.
     """
     close_when_unread(reader.close)
     with suppress(StopIteration):

@@ -21,7 +21,7 @@ def load_function(place: str) -> Callable[..., Any]:
     """The function that `module:name` names; modules of the current directory come first.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `place` is not MODULE:FUNCTION, the module cannot be imported, or it has no such function.
     """
     from zcluster.errors import InvalidInput
 
@@ -71,6 +71,7 @@ def parse_argument(text: str) -> Any:
 
 
 def _refuse(name: str) -> Any:
+    """Reject NaN and Infinity, which `json.loads` would accept, so that such an argument stays a string."""
     raise json.JSONDecodeError("a constant that JSON does not have", name, 0)
 
 

@@ -164,6 +164,7 @@ class Meter:
         )
 
     def _note(self, events: list[Event]) -> None:
+        """Add events to the recent ones, and keep those that announce a leader."""
         self._events += events
         self._leaders += [event for event in events if event["event"] == "leader"]
 

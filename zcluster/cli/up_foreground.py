@@ -32,7 +32,7 @@ def _terminate(number: int, frame: object) -> None:
 
 
 def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
-    """Start a cluster and stay. A signal, whenever it comes, stops the cluster.
+    """Start a cluster and follow its logs until it ends. Ctrl-C, SIGTERM or SIGHUP stops it, even during the start.
 
     Raises:
         NotRunning: Raised after a crash.
@@ -52,6 +52,7 @@ def run_in_foreground(app: App, start: Callable[[], Cluster]) -> None:
 
 
 def _stay(app: App, cluster: Cluster) -> None:
+    """Print the logs and check the processes every second, until the cluster ends. A crash raises `NotRunning`."""
     from zcluster.cli.logs import Follower, log_files, print_lines
     from zcluster.errors import NotRunning
 
@@ -105,7 +106,7 @@ def _was_asked_to_stop(cluster: Cluster) -> bool:
 
 
 def _stop(app: App) -> None:
-    """Stop cleanly; at once when interrupted meanwhile, and not to be interrupted then."""
+    """Stop the cluster cleanly. If that is interrupted, ignore further signals and kill the cluster."""
     from zcluster.admin import lifecycle
 
     try:

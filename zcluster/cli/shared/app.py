@@ -120,7 +120,7 @@ class App:
 
         Raises:
             NotRunning: There is none.
-            InvalidInput: The input is invalid.
+            InvalidInput: The name is invalid, or the cluster's cluster.json is damaged.
         """
         from zcluster.admin.cluster import Cluster
         from zcluster.api import find_directory
@@ -140,7 +140,7 @@ class App:
         return cluster
 
     def running_cluster(self, waits_for: str = "") -> Cluster:
-        """The chosen cluster, to be asked for something.
+        """Return the chosen cluster, which must be running, and schedule a `notice` that the command is waiting.
 
         Args:
             waits_for: what, for people who have to wait for it (see `notice`); default: an answer.
@@ -195,13 +195,13 @@ class App:
         return sys.stderr.isatty() and not self.quiet and os.environ.get("TERM") != "dumb"
 
     def say(self, text: str = "", *, end: str = "\n") -> None:
-        """A message for people: standard error, unless -q."""
+        """Print a message on standard error, unless -q was given."""
         if not self.quiet:
             self.clear_transient()
             self.tell(text + end, color=self.color)
 
     def error(self, text: str) -> None:
-        """Standard error, also with -q."""
+        """Print `error: text` on standard error, even with -q. This neither raises nor exits."""
         self.clear_transient()
         self.tell(styled("error:", "red", bold=True) + f" {text}\n", color=self.color)
 
@@ -211,7 +211,7 @@ class App:
             click.echo(_printable(text), err=True, nl=False, color=color)
 
     def show(self, text: str = "") -> None:
-        """A result for people: standard output, unless --json (which `emit`s it instead)."""
+        """Print a result on standard output, or with `say` if that carries data. With --json, print nothing."""
         if self.output_taken:
             if not self.json:
                 self.say(text)
@@ -233,7 +233,7 @@ class App:
         self.show_bytes(data)
 
     def emit(self, fields: Mapping[str, Any]) -> None:
-        """The one object of --json; does nothing without it."""
+        """With --json, print the command's one JSON object; later calls are ignored. Without --json, do nothing."""
         if not self.json or self.emitted:
             return
         self.emitted = True
@@ -242,7 +242,7 @@ class App:
         click.echo(json_line(merged), err=self.output_taken)
 
     def transient(self, text: str) -> None:
-        """A line on a terminal that whatever is said next is drawn over; nothing elsewhere."""
+        """Show a progress line on standard error, which the next output erases. Only on a terminal, and not with -q."""
         if self.animates():
             self._call_off_notice()
             self._draw(text)
@@ -258,6 +258,7 @@ class App:
             self._notice.start()
 
     def clear_transient(self) -> None:
+        """Erase the progress line, and cancel a `notice` that has not appeared yet."""
         self._call_off_notice()
         if self._drawn:
             self._drawn = False

@@ -166,7 +166,7 @@ SHARE: Final = Share()
 
 # -- processes --------------------------------------------------------------------------------------------------------
 def complete_selector(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Words that a selector may be, as far as they are known here."""
+    """Return the selectors that begin with `incomplete`, for shell completion. Node names need a readable cluster."""
     from zcluster.admin.selectors import known
     from zcluster.text import engine_words as words
 
@@ -186,7 +186,7 @@ STREAM: Final = Path("-")
 
 
 def take_output(ctx: click.Context, _: click.Parameter, file: Path | None) -> Path | None:
-    """The callback of an option that names such a file: with `-` all else that is shown goes to standard error."""
+    """Reserve standard output for an option's file if that is `-`, so that other output goes to standard error."""
     if file == STREAM:
         ctx.ensure_object(App).output_taken = True
     return file
@@ -205,7 +205,7 @@ def write_text(path: Path, text: str) -> None:
 
 
 class _NewFile(click.Path):
-    """A file that can be written, there already or not; gives a `Path`. So it is known before anything is measured."""
+    """The type of options that name a file to write. Its directory is checked before the command's work begins."""
 
     def __init__(self) -> None:
         super().__init__(dir_okay=False, writable=True, allow_dash=True)
@@ -225,6 +225,6 @@ output_option = click.option(
 
 
 def write_result(path: Path | None, encoded: Mapping[str, Any]) -> None:
-    """The object of --json, indented; without a path nothing."""
+    """Write a command's --json object, indented, to a file or to `-`. Do nothing if `path` is None."""
     if path is not None:
         write_text(path, json.dumps({"version": VERSION, **encoded}, indent=2) + "\n")

@@ -13,7 +13,7 @@ def show_result(app: App, function: str, result: Any) -> None:
     """Print a result as `str` does, or as a field of the --json object.
 
     Raises:
-        TooLarge: A size limit is exceeded.
+        TooLarge: The result is nested too deeply to be printed.
     """
     from zcluster.errors import TooLarge
 
@@ -39,6 +39,7 @@ def exit_code_of(error: BaseException) -> int:
 
 
 def _is_remote(error: BaseException) -> bool:
+    """Whether the exception was raised in another process, which attaches its traceback as the cause."""
     return type(error.__cause__).__name__ == "RemoteTraceback"
 
 

@@ -8,13 +8,16 @@ from collections.abc import Mapping, Sequence
 
 
 class Program:
-    """To be made in the main thread, before which nothing may be drawn on the terminal any more."""
+    """A child process that takes over the terminal, and to which SIGTERM and SIGHUP are passed on.
+
+    Create it in the main thread, after any progress line has been erased.
+    """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], output: int | None = None) -> None:
         """Start the program. `output` is a descriptor for its standard output, in place of ours.
 
         Raises:
-            OSError: A system call failed.
+            OSError: The program cannot be executed.
         """
         self._started: list[subprocess.Popen[bytes]] = []  # a signal may come before it has begun
         for number in (signal.SIGTERM, signal.SIGHUP):

@@ -21,6 +21,7 @@ SIMULATED_FAULTS: Final = "network,crash,disk,pause,clock,membership,restore"
 
 
 def _of_setting(ctx: click.Context, parameter: click.Parameter) -> Iterable[str]:
+    """Return the built-in values of --engine, --balance or --transport, whichever is being completed."""
     from zcluster.config import BALANCERS, ENGINES, TRANSPORTS
 
     return {"engine": ENGINES, "balance": BALANCERS, "transport": TRANSPORTS}[str(parameter.name)]
@@ -65,7 +66,7 @@ FILES: Final = frozenset({"file", "script"})
 
 
 class Offered(StringParamType):
-    """Any text; completion offers some. In a list with commas, for its last word."""
+    """A text parameter whose shell completion offers `words`. In a comma-separated list, the last item is completed."""
 
     def __init__(self, words: Words) -> None:
         self._words = words
@@ -87,7 +88,7 @@ class AnyFile(StringParamType):
 
 
 def offer(parameters: Iterable[Any]) -> None:
-    """Give those among a command's parameters that take any text what completion needs."""
+    """Add shell completion to the text parameters that FILES or OPTIONS name, by replacing their types."""
     for parameter in parameters:
         if parameter.type is not click.STRING:
             continue

@@ -93,7 +93,8 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     """The settings in a file; an absent one holds none unless `required`.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The file is required but missing, unreadable or not valid TOML, or has an unknown key or a value
+            of the wrong type.
     """
     try:
         with open(path, "rb") as file:
@@ -174,7 +175,7 @@ _PARTNERS = {"heartbeat_ms": "election_timeout_ms", "election_timeout_ms": "hear
 
 
 def _with_partner(key: str, value: Any, found: Mapping[str, Sourced]) -> dict[str, Any]:
-    """Two settings bound each other: judged together where both were given."""
+    """Return a setting to validate, together with the setting that bounds it if that was given too."""
     partner = _PARTNERS.get(key)
     return {key: value} | ({partner: found[partner].value} if partner in found and partner is not None else {})
 
@@ -183,7 +184,7 @@ def parse_value(setting: str, text: str) -> Any:
     """Return the value of a setting that was typed on the command line.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: There is no such setting, or the text is not the size or whole number that it needs.
     """
     check_known(setting)
     return _parse(setting, setting, text)

@@ -56,7 +56,8 @@ def value_text(value: bytes) -> str:
 
 
 def line_text(text: str) -> str:
-    """
+    """Return text that fits on one line: unchanged if it is printable, and otherwise as a JSON string.
+
     >>> line_text("a key"), line_text("two\\nlines")
     ('a key', '"two\\\\nlines"')
     """
@@ -64,6 +65,7 @@ def line_text(text: str) -> str:
 
 
 def not_found(app: App, text: str) -> NoReturn:
+    """Exit with code 9, after printing `text` as an error unless --json was given."""
     if not app.json:
         app.error(text)
     raise click.exceptions.Exit(NOT_FOUND)
