@@ -107,7 +107,11 @@ def take_apart(cls: type) -> Parts:
 
 
 def _overrides(cls: type) -> dict[str, Any]:
-    """Return the attributes that repeat a base's value. cloudpickle omits them, but the base's may change later."""
+    """Return the class's own attributes, whether or not a base has the same value.
+
+    cloudpickle omits those that repeat a base's value, but the base's may change later. This leaves out `_abc_impl`
+    and names that end in `_`, except those that begin with `__` and have a value of a PLAIN type.
+    """
     return {
         name: value
         for name, value in vars(cls).items()

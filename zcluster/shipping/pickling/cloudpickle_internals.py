@@ -53,6 +53,7 @@ def give_number(cls: type, number: str) -> type:
 
 
 def forget_numbers() -> None:
+    """Forget every class's number, so that a class which arrives again is rebuilt, as after a reload of user code."""
     numbered_classes().clear()
     _module()._DYNAMIC_CLASS_TRACKER_BY_CLASS.clear()
 
