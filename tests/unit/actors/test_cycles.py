@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import inspect
 import operator
 import os
 import pkgutil
@@ -60,7 +61,7 @@ def test_waits_that_end_within_the_process_are_not_published() -> None:
 # -- stacks -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("name", [*stacks._WAITS, *stacks._RUNS])
 def test_each_listed_function_exists_and_has_the_variables_that_are_read(name: str) -> None:
-    code = pkgutil.resolve_name(name).__code__
+    code = inspect.unwrap(pkgutil.resolve_name(name)).__code__
     reader = {**stacks._WAITS, **stacks._RUNS}[name].__code__
     read = {constant for constant in reader.co_consts if isinstance(constant, str)}
     assert code.co_qualname == name.partition(":")[2]
