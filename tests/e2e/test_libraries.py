@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import time
 from collections.abc import Iterator
@@ -38,6 +39,14 @@ def test_asyncio(executor: Executor) -> None:
     assert asyncio.run(main()) == [n * n for n in range(10)]
 
 
+@pytest.fixture
+def collected() -> Iterator[None]:
+    """A task's exception forms a cycle that holds the workers, and an idle process never runs the collector."""
+    yield
+    gc.collect()
+
+
+@pytest.mark.usefixtures("collected")
 def test_joblib() -> None:
     joblib = pytest.importorskip("joblib")
     numpy = pytest.importorskip("numpy")
