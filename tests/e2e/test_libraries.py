@@ -41,7 +41,7 @@ def test_asyncio(executor: Executor) -> None:
 
 @pytest.fixture
 def collected() -> Iterator[None]:
-    """A task's exception forms a cycle that holds the workers, and an idle process never runs the collector."""
+    """A task's exception can leave a cycle that holds the workers, and an idle process never runs the collector."""
     yield
     gc.collect()
 

@@ -53,8 +53,9 @@ class Model:
         return [self.record(token) for token in tokens]
 
     def ask_after(self, gate: str, service: str) -> str:
+        """Ask for the version that `service` has seen. In portable mode its own VERSION is read when it starts."""
         self.hold(gate)
-        return zcluster.connect().service(service).identify().result()[0]
+        return zcluster.connect().service(service).version_of_model().result()
 
     def count(self, end: int) -> Iterator[tuple[str, int]]:
         for number in range(end):
