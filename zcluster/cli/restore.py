@@ -97,6 +97,7 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
 
 
 def show_inactive_deployments(app: App, directory: Path) -> None:
+    """Print the `deploy` commands that a restored or recovered cluster needs, and any of their missing paths."""
     from zcluster.admin import redeploy
 
     for line in redeploy.advice(directory, app.command):

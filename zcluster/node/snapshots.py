@@ -115,7 +115,12 @@ class Checkpoints:
         return True
 
     def release(self, held_bytes: int, now: Nanoseconds) -> None:
-        """Ask for another checkpoint, because the kept ones name dropped files of this total size."""
+        """Make a checkpoint due now, so that the sweeper can delete files that the state has dropped.
+
+        `held_bytes` is the size of the dropped files that only the kept checkpoints name. A node without a checkpoint
+        passes 0 to get its first one, because it sweeps nothing until then. The request is ignored during a capture,
+        soon after a failure, and when it would free too little this early (see RELEASE_SPACING).
+        """
         is_spaced = now >= self._spaced_at + (RELEASE_SPACING - 1) * SPACING_PER_BYTE * self._size_bytes
         if self.capturing is None and now >= self._retry_at and (is_spaced or held_bytes >= self._size_bytes):
             self.due, self.repeat = now, self._repeats < 2  # two cannot push out a newer one that was received
