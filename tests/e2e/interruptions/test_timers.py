@@ -1,6 +1,7 @@
 """Real timers, and exceptions from another thread, interrupt a program beside a second thread, a lease and a watch."""
 
 import ctypes
+import gc
 import itertools
 import random
 import signal
@@ -20,6 +21,8 @@ from tests.polling import until
 from zcluster.coordination import Lock
 
 pytestmark = pytest.mark.slow
+socket_may_be_dropped = pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
+"""An exception that arrives before a new socket is stored leaves it to its finalizer, which closes it and warns."""
 
 
 class TimeIsUpError(Exception):
@@ -156,6 +159,7 @@ def raise_at(step, call):
     return step <= 0
 
 
+@socket_may_be_dropped
 def test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_no_answer(client, witness):
     lease = client.lease(ttl=WAIT_S)
     with second_thread(client, "sent-beside", tolerated=[zcluster.Unknown]):
@@ -184,22 +188,42 @@ def test_a_watch_says_so_if_such_an_exception_may_have_cost_it_changes(client, m
     assert client.kv.increment("damaged/2", timeout=WAIT_S) == 1
 
 
-def test_a_thread_that_gets_a_time_limit_from_outside_leaves_the_client_usable(client):
-    """Dramatiq and stopit end a thread's work in this way."""
+@pytest.fixture
+def no_collector():
+    """Python drops an exception that arrives in a finalizer, and the collector could run one at any moment."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    yield
+    if was_enabled:
+        gc.enable()
+
+
+@socket_may_be_dropped
+def test_a_thread_that_gets_a_time_limit_from_outside_leaves_the_client_usable(client, no_collector):
+    """Dramatiq and stopit end a thread's work in this way.
+
+    The main thread opens each connection, which starts a thread. Such an exception can make `Thread.start` hang.
+    """
     chance = random.Random(SEED)
+    is_over = threading.Event()
 
     def work(began):
         with suppress(TimeIsUpError):
             began.set()
-            while True:
+            while not is_over.is_set():
                 client.kv.increment("limited", timeout=WAIT_S)
 
-    for round_number in range(1, deep(30) + 1):
-        began = threading.Event()
-        thread = threading.Thread(target=work, args=(began,))
-        thread.start()
-        began.wait()
-        time.sleep(chance.uniform(0, 0.003))  # the moment of the interruption, and not a wait for a state
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(TimeIsUpError))
-        thread.join()
-        assert client.kv.increment("after-limit", -1, timeout=WAIT_S) == -round_number
+    assert client.kv.increment("after-limit", 0, timeout=WAIT_S) == 0
+    try:
+        for round_number in range(1, deep(30) + 1):
+            began = threading.Event()
+            thread = threading.Thread(target=work, args=(began,), daemon=True)
+            thread.start()
+            began.wait()
+            time.sleep(chance.uniform(0, 0.003))  # the moment of the interruption, and not a wait for a state
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(TimeIsUpError))
+            thread.join(WAIT_S)
+            assert not thread.is_alive()
+            assert client.kv.increment("after-limit", -1, timeout=WAIT_S) == -round_number
+    finally:
+        is_over.set()
