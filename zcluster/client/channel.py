@@ -378,7 +378,9 @@ class Waiter:
         self._token.acquire()
 
     def wake(self) -> None:
-        self._token.release()
+        """End the sleep. Harmless when repeated. Needs the channel's lock."""
+        if self._token.locked():
+            self._token.release()
 
     def sleep(self, give_up: Nanoseconds) -> None:
         """Sleep until `wake` is called, or until the monotonic time `give_up`."""
@@ -426,11 +428,12 @@ class Waiters:
     def promote_next(self) -> Waiter | None:
         """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
         while self.queue:
-            waiter = self.queue.popleft()
+            waiter = self.queue[0]  # a promoted one stays until it leaves, so an interrupted call can be repeated
             waiter.promoted = not waiter.done()
             waiter.wake()
             if waiter.promoted:
                 return waiter
+            self.queue.popleft()
         return None
 
     def release_all(self) -> None:
@@ -583,6 +586,7 @@ class Channel:
         if self._watchers.pop(descriptor, None) is not None and not self.closed:
             self._inner.unregister(descriptor)
 
+    @shielded
     def send(self, key: int, parts: Sequence[Part]) -> bool:
         """Send one message to `key` without blocking. Needs the lock.
 
@@ -708,7 +712,11 @@ class Channel:
         finally:
             if self._driver == me:
                 with self.lock:
-                    self._pass_on()
+                    try:
+                        self._pass_on()
+                    except BaseException:  # sent by another thread; finish before a successor can take the lock
+                        self._pass_on()
+                        raise
             self._waiting_threads.discard(me)
 
     def _wait_in_line(self, waiter: Waiter, give_up: Nanoseconds) -> None:

@@ -1,5 +1,6 @@
 """One cluster for all interruption tests, with the module `deployed` deployed."""
 
+import gc
 import shutil
 import subprocess
 from pathlib import Path
@@ -40,3 +41,13 @@ def client(directory):
 def witness(directory):
     with zcluster.connect(directory) as client:
         yield client
+
+
+@pytest.fixture(autouse=True)
+def no_collector():
+    """Python drops an exception that arrives in a finalizer, and the collector could run one at any moment."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    yield
+    if was_enabled:
+        gc.enable()

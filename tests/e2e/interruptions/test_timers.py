@@ -1,7 +1,6 @@
 """Real timers, and exceptions from another thread, interrupt a program beside a second thread, a lease and a watch."""
 
 import ctypes
-import gc
 import itertools
 import random
 import signal
@@ -188,18 +187,8 @@ def test_a_watch_says_so_if_such_an_exception_may_have_cost_it_changes(client, m
     assert client.kv.increment("damaged/2", timeout=WAIT_S) == 1
 
 
-@pytest.fixture
-def no_collector():
-    """Python drops an exception that arrives in a finalizer, and the collector could run one at any moment."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    yield
-    if was_enabled:
-        gc.enable()
-
-
 @socket_may_be_dropped
-def test_a_thread_that_gets_a_time_limit_from_outside_leaves_the_client_usable(client, no_collector):
+def test_a_thread_that_gets_a_time_limit_from_outside_leaves_the_client_usable(client):
     """Dramatiq and stopit end a thread's work in this way.
 
     The main thread opens each connection, which starts a thread. Such an exception can make `Thread.start` hang.

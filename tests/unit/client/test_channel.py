@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 from zcluster.base.types import MS, NEVER
-from zcluster.client.channel import Channel
+from zcluster.client.channel import Channel, Waiters
 from zcluster.errors import Closed
 
 TIMEOUT_S = 20.0
@@ -394,3 +394,15 @@ def test_background_thread_does_not_wake_for_the_timeout_of_a_driver(client: Cli
         stop.set()
         channel.kick(recheck=True)
         driver.join()
+
+
+def test_a_handover_that_is_repeated_promotes_the_same_waiter() -> None:
+    waiters = Waiters()
+    waiters.join(1, lambda: True)
+    second = waiters.join(2, lambda: False)
+    third = waiters.join(3, lambda: False)
+    assert waiters.promote_next() is second
+    assert waiters.promote_next() is second
+    assert not third.promoted
+    waiters.leave(second)
+    assert waiters.promote_next() is third
