@@ -1,4 +1,4 @@
-"""What the `bench` commands share: options of temporary clusters, and the reasons for an incomplete result."""
+"""The shared parts of the `bench` commands: options of temporary clusters, and the reasons for an incomplete result."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ CHECK_S: Final = 0.1
 REBALANCE_S: Final = 0.02
 """The time between two checks while calls may have to move from one replica to another."""
 LINGER_S: Final = 1.0
-"""Those checks go on for this long after the last such call, so that a series of calls starts only one thread."""
+"""Rebalancing continues this long after the last call that needs it, so a series of calls starts only one thread."""
 REPORT_S: Final = 0.5
 REPORT_TTL_S: Final = 2.0
 STORE_S: Final = 2.0
