@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import calendar
 import compileall
-import platform
 import signal
 import subprocess
 import sys
@@ -16,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks import isolation, peers, report, scorecard
+from benchmarks import isolation, peers, python_build, report, scorecard
 from benchmarks.common import facts, say, say_table, verdict
 from benchmarks.isolation import ROOT, Failed, TooSlow
 from benchmarks.scorecard import OWN, Experiment, Figures, Outcome, Results, Run, cell, middle
@@ -30,6 +29,11 @@ TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 MAIN = "targets"
 LIMIT_S = 90
 """For one round of one system. The longest take about 35 s."""
+NOT_OPTIMIZED = (
+    "NOTE: this Python is not known to be an optimized build, so zcluster and the Python peers may be slower than they "
+    "are for most users. Name Debian's, conda-forge's or uv's build with --python PATH. Without that option, "
+    "bin/benchmarks installs conda-forge's if micromamba is on PATH."
+)
 
 
 class Refused(Exception):
@@ -37,7 +41,7 @@ class Refused(Exception):
 
 
 def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser("bin/benchmarks", description=__doc__)
+    parser = argparse.ArgumentParser("bin/benchmarks", description=__doc__, allow_abbrev=False)
     systems = sorted({system for experiment in experiments.values() for system in experiment.systems})
     add = parser.add_argument
     add("--list", action="store_true", help="list the experiments and their systems")
@@ -47,6 +51,7 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
     add("--publish", action="store_true", help="with --only: replace these figures on the page, which then says so")
     add("--resume", action="store_true", help="measure what the last whole run lacks, and write the page")
     add("--baseline", metavar="COMMIT", help="alternate with the zcluster of this commit, and list what became slower")
+    add("--python", metavar="PATH", help="run zcluster and the Python peers on this interpreter")  # see bin/benchmarks
     add("--minutes", type=float, default=float("inf"), help="start no experiment after this time")
     add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems; does not write the page")
     add("--rounds", type=int, help="this many rounds of every experiment; does not write the page")
@@ -100,7 +105,7 @@ def describe_run(quick: bool) -> Run:
         commit=git("rev-parse", "--short=8", "HEAD") or "unknown",
         source="" if is_modified else git("rev-parse", "HEAD:zcluster"),
         machine=f"{known['cores']} cores of {known['cpu']}, Linux {known['kernel']}, {known['file_system']}",
-        python=platform.python_version(),
+        python=python_build.describe(),
         peers=peers.versions(),
         quick=quick,
     )
@@ -242,6 +247,11 @@ def lacking(experiments: dict[str, Experiment], results: Results) -> dict[str, E
     return {name: each for name, each in experiments.items() if name not in results or results[name].failures}
 
 
+def warn_if_not_optimized() -> None:
+    if not python_build.is_optimized():
+        say(NOT_OPTIMIZED, "")
+
+
 def main() -> int:
     experiments = scorecard.all_experiments()
     options = parse(experiments)
@@ -262,6 +272,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="zcb-") as scratch:
         baseline = None if options.baseline is None else extract(options.baseline, Path(scratch, "baseline"))
         say(f"Commit {run.commit}; {run.machine}; Python {run.python}; load {facts()['load_average']}", run.peers, "")
+        warn_if_not_optimized()
         peers.build(systems)
         for checkout in filter(None, (ROOT, baseline)):
             compileall.compile_dir(checkout / "zcluster", quiet=2)
@@ -274,6 +285,7 @@ def main() -> int:
         say(f"Wrote {report.PAGE}, its chart and the README's headlines.")
     if missing := lacking(chosen, results):
         say(f"INCOMPLETE: {', '.join(missing)}. {'--resume' if options.is_whole else '--only'} measures them again.")
+    warn_if_not_optimized()
     say(f"[{runner.clock}] done")
     return 1 if missing else 0
 

@@ -64,6 +64,7 @@ TABLES = {
             *(store.MEDIUM_PUTS, store.LARGE_PUTS, store.LARGE_MEMORY),
         ],
     ),
+    "cached_reads": Table(["cached_reads"], NODES | {REDIS: "Redis"}),
     "coordination": Table(["coordination"], NODES | {ETCD: "etcd"}),
     "nodes": Table(
         ["store.many"],

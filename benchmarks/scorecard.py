@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 SCENARIOS = (
-    *("store", "streams", "jobs", "tasks", "map_reduce", "startup", "failover"),
+    *("store", "cached_reads", "streams", "jobs", "tasks", "map_reduce", "startup", "failover"),
     *("coordination", "costs", "recovery", "backup", "pipelines", "services", "gateway", "adapters"),
 )
 """The modules that have `EXPERIMENTS`."""

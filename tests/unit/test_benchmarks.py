@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import report, store, tasks
+from benchmarks import cached_reads, python_build, report, store, tasks
 from benchmarks.__main__ import say_outcome
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Outcome, Results, Run, all_experiments, slower
 
@@ -120,3 +121,34 @@ def test_no_file_changes_if_one_cannot_be_written(pages: Path) -> None:
 def test_slower_means_clearly_worse(title: str, now: list[float], before: list[float], is_slower: bool) -> None:
     baseline = {title: {OWN: before, ONE_NODE: before}}
     assert len(list(slower({title: {OWN: now}}, baseline))) == is_slower
+
+
+@pytest.mark.parametrize(
+    ("variables", "scheme", "is_optimized"),
+    [
+        ({"CONFIG_ARGS": "'--with-lto=full''--enable-optimizations''--disable-shared'"}, "venv", True),  # conda-forge
+        ({"CONFIG_ARGS": "'--enable-shared' '--enable-optimizations'"}, "venv", True),
+        ({"CONFIG_ARGS": "'--enable-shared' '--prefix=/usr'"}, "deb_system", True),
+        ({"CONFIG_ARGS": "'--with-pydebug'", "Py_DEBUG": 1}, "deb_system", False),
+        ({"CONFIG_ARGS": "'--enable-shared'", "PGO_PROF_USE_FLAG": "-fprofile-use"}, "venv", False),  # pyenv
+        ({"CONFIG_ARGS": "'--enable-optimizations=no'"}, "venv", False),
+        ({}, "venv", False),
+    ],
+)
+def test_only_a_build_that_is_known_to_be_optimized_is_called_so(variables, scheme, is_optimized, monkeypatch) -> None:
+    monkeypatch.setattr("sysconfig.get_config_var", variables.get)
+    monkeypatch.setattr("sysconfig.get_scheme_names", lambda: (scheme,))
+    monkeypatch.setattr("platform.machine", lambda: "x86_64")
+    assert python_build.describe().endswith(", optimized)") == is_optimized
+
+
+def test_skewed_calls_are_repeatable_and_have_the_stated_shape() -> None:
+    calls = cached_reads.plan(seed=1, count=40_000)
+    assert calls == cached_reads.plan(seed=1, count=40_000)
+    assert calls != cached_reads.plan(seed=2, count=40_000)
+
+    puts = [call for call in calls if call.is_put]
+    assert len(puts) / len(calls) == pytest.approx(0.05, rel=0.1)
+    for chosen in (calls, puts):
+        by_key = Counter(call.key for call in chosen)
+        assert by_key[cached_reads.KEYS[0]] / len(chosen) == pytest.approx(0.098, rel=0.2)  # 1 / sum(rank ** -0.99)

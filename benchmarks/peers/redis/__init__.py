@@ -23,6 +23,19 @@ def version() -> str:
     return f"Redis {next(word[2:] for word in words if word.startswith('v='))}"
 
 
+def connect(socket: Path) -> Any:
+    """Return a blocking client that keeps its connection, which is redis-py's fastest way for one caller.
+
+    Raises:
+        RuntimeError: redis-py would parse replies in Python, which is slower than its users have to accept.
+    """
+    import redis
+
+    if not redis.utils.HIREDIS_AVAILABLE:
+        raise RuntimeError("redis-py cannot use hiredis; install it, as bin/benchmarks does")
+    return redis.Redis(unix_socket_path=str(socket), single_connection_client=True, protocol=2)
+
+
 class RedisServer:
     """Listens on a Unix socket, its fastest way."""
 
@@ -54,10 +67,7 @@ class RedisServer:
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def client(self) -> Any:
-        """Return a blocking client that keeps its connection, which is redis-py's fastest way for one caller."""
-        import redis
-
-        return redis.Redis(unix_socket_path=str(self.socket), single_connection_client=True, protocol=2)
+        return connect(self.socket)
 
     def run_puts(self, callers: int, operations: int, value_size: int, key_space: int) -> tuple[float, float]:
         """Return the puts per second and their median time in microseconds. Each caller has one outstanding."""
