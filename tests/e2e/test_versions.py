@@ -1,7 +1,8 @@
 """Upgrades: nodes of old and of new code side by side, and what either has stored.
 
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
-In version 6, limits change in the checkpoint and in the log, which also has writes that they refused.
+In version 6, limits change in the checkpoint and in the log, which also has writes that they refused. Version 7
+continues that sample.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
         expected |= {"visits": b"2", "renewed": b"kept"}
     if version > 5:
         expected |= {"short": bytes(2000), "third": b"ttl", "fourth": b"ttl"}
+    if version > 6:
+        expected |= {"seventh": b"in the log"}
     for number in range(2):  # the second time from what the new code has written
         up(name, {})
         try:

@@ -24,7 +24,7 @@ import msgspec
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
-VERSION: Final = 6
+VERSION: Final = 7
 """The newest *cluster version* that this code knows. The version fixes what replicas apply and store.
 
     1   put, get, delete, cas, append, list
@@ -33,6 +33,7 @@ VERSION: Final = 6
     4   listings of one revision, count, delete_prefix, ttls that outlast leaders and can be renewed, the quota
     5   streams, and the files that hold their segments
     6   limits that change through the log; `leases_max` no longer bounds keys with a ttl
+    7   every replica writes the change table, on which cached reads rely; the stored data are those of version 6
 
 A cluster begins at version 1. Its leader raises the version through a log entry once every member has reported that
 it knows the new one. Older code stops at that entry instead of applying what it does not understand. Any change to the

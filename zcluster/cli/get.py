@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 def parse_consistency(text: str) -> Any:
-    """Parse `linearizable`, `lease`, `eventual` or `bounded:50ms` for `kv.get`.
+    """Parse `linearizable`, `cached`, `lease`, `eventual` or `bounded:50ms` for `kv.get`.
 
     Raises:
         InvalidInput: The text is none of these.
     """
     from zcluster.errors import InvalidInput
 
-    if text in ("linearizable", "lease", "eventual"):
+    if text in ("linearizable", "cached", "lease", "eventual"):
         return text
     kind, _, span = text.partition(":")
     try:
@@ -37,7 +37,7 @@ def parse_consistency(text: str) -> Any:
             return bounded(ms=int(parse_duration(span or "?") * 1000))
     except ValueError:
         pass
-    raise InvalidInput(f"consistency {text!r}: use linearizable, lease, eventual, or bounded:50ms")
+    raise InvalidInput(f"consistency {text!r}: use linearizable, cached, lease, eventual, or bounded:50ms")
 
 
 @verb("get", context_settings=LITERAL)
@@ -46,7 +46,7 @@ def parse_consistency(text: str) -> Any:
     "--consistency",
     default="linearizable",
     metavar="HOW",
-    help="Read consistency: linearizable (default), lease, bounded:50ms, eventual.",
+    help="Read consistency: linearizable (default), cached, lease, bounded:50ms, eventual.",
 )
 @click.option("--meta", is_flag=True, help="Also print the revision that wrote the value.")
 @timeout_option

@@ -72,10 +72,15 @@ class ScanLost(Error):
     """The replica does not have a listing's revision. Callers never see this: the listing starts again."""
 
 
-Strong = Literal["linearizable", "lease"]
+Strong = Literal["linearizable", "cached", "lease"]
 """The consistencies whose reads see every write that was acknowledged before they began."""
 Consistency = Strong | Literal["eventual"] | Bounded
-_CODES: Final = {"linearizable": wire.LINEARIZABLE, "lease": wire.LEASE, "eventual": wire.EVENTUAL}
+_CODES: Final = {
+    "linearizable": wire.LINEARIZABLE,
+    "cached": wire.LINEARIZABLE,  # a cached read that is sent at all is an ordinary one
+    "lease": wire.LEASE,
+    "eventual": wire.EVENTUAL,
+}
 
 
 def bounded(ms: int = 50) -> Bounded:
@@ -101,9 +106,8 @@ def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
     if code is None:
         if type(consistency) is AtReplica:
             return wire.EVENTUAL, consistency.replica
-        raise InvalidInput(
-            f'consistency {consistency!r}: use "linearizable", "lease", "eventual" or zcluster.bounded(ms=...)'
-        )
+        choices = '"linearizable", "cached", "lease", "eventual" or zcluster.bounded(ms=...)'
+        raise InvalidInput(f"consistency {consistency!r}: use {choices}")
     return code, 0
 
 

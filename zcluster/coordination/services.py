@@ -108,5 +108,5 @@ class Services(dict[str, str]):
 
 def read_instances(prefix: str) -> Steps[dict[str, str]]:
     """Return the address of each instance, by name, of the service whose keys begin with `prefix`."""
-    entries = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)
+    entries = yield lambda kv, seconds: kv.list(prefix, consistency="cached", timeout=seconds)
     return {key.removeprefix(prefix): address.decode() for key, address in entries.items()}

@@ -37,7 +37,7 @@ _AFTER_RESERVED: Final = RESERVED + "\U0010ffff"
 
 
 class ReadQuery(Input):
-    consistency: Literal["linearizable", "lease", "eventual"] = "linearizable"
+    consistency: Literal["cached", "linearizable", "lease", "eventual"] = "cached"
 
 
 class PutQuery(Input):

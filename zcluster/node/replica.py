@@ -11,6 +11,7 @@ turn as duties (`node.duty`).
 
 Invariants: each entry is applied once, in order. A reply leaves only after its entry was applied, and hence committed.
 A message that must wait for the disk leaves only after `persisted`. A read is served at or after its index.
+A change of a key is in the change table (`cached_reads`) before any effect shows it.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from zcluster.base.types import (
     Term,
     WriteBatch,
 )
+from zcluster.cached_reads.publishing import FindColumn, Publisher
 from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Load, Ready
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, StorageError
@@ -433,6 +435,11 @@ class Replica:
         self._handover = handover or HandoverPolicy(NO_REPLICA, NO_REPLICA, NEVER)
         self.versions: dict[ReplicaId, int] = {}
         self._raising: tuple[Term, Index] = (0, 0)  # the entry that is to raise the cluster version
+        self._publisher: Publisher | None = None
+
+    def publish_to(self, find_column: FindColumn) -> None:
+        """Enter all further changes of keys into the change table. Call this before the first turn."""
+        self._publisher = Publisher(find_column, self.applied.machine)
 
     # -- inputs -------------------------------------------------------------------------------------------------------
     def client_message(self, client: bytes, kind: int, request: int, body: bytes, now: Nanoseconds) -> None:
@@ -785,6 +792,7 @@ class Replica:
         """Replace the state with a received checkpoint. A running capture still covers only the old state."""
         assert meta.index > self.applied.index, "a checkpoint must not take the state back"
         self.applied.replace(machine, meta)
+        self._publish()
         for duty in self.duties:
             duty.service = machine.services[duty.service.name]
         self._unfinished = False
@@ -825,11 +833,17 @@ class Replica:
             proposal = take_proposal(entry.index)
             if proposal is not None:
                 self._answer_proposal(proposal, entry, results)
+        self._publish()
         for service in self.applied.machine.services.values():
             if service.files.changed:
                 changes = service.files.take_changes()
                 self.unwritten.add(changes.created)
                 self._out.file_changes.append(changes)
+
+    def _publish(self) -> None:
+        """Enter the applied changes into the change table. The replies that show them are still waiting in `_out`."""
+        if self._publisher is not None:
+            self._publisher.publish(self.applied.machine)
 
     def _mark(self, index: Index) -> None:
         """Freeze the state for its digest here, in the middle of a batch: all replicas are to take it at this index."""

@@ -26,6 +26,7 @@ from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.owned_files import FileChanges, OwnedFile
 from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
+from zcluster.cached_reads.writer import TableWriter
 from zcluster.config import SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, Load
 from zcluster.errors import Error, InvalidInput, NotLeader, StorageError
@@ -159,6 +160,7 @@ class Server:
         self._deaths = DeathWatch()
         self._started = monotonic()
         self.replica = make_replica(self._deaths.verify, self._name_of, self._started)
+        self.replica.publish_to(TableWriter(spec, node, partial(log, node)).column)
         self._file_threads = DiskThread("zcluster-files", wakeup.set), DiskThread("zcluster-file-reader", wakeup.set)
         directory = FileDirectory(disk, store.directory)
         self._files = NodeFiles(self.replica, directory, store.checkpoints, self, *self._file_threads)

@@ -54,7 +54,7 @@ OPTIONS: Final[dict[str, Words]] = {
     "--balance": _of_setting,
     "--transport": _of_setting,
     "--durability": lambda ctx, parameter: ("fsync", "interval:10ms", "none"),
-    "--consistency": lambda ctx, parameter: ("linearizable", "lease", "bounded:50ms", "eventual"),
+    "--consistency": lambda ctx, parameter: ("linearizable", "cached", "lease", "bounded:50ms", "eventual"),
     "--preferred-leader": _nodes,
     "--isolate": _selectors,
     "--bridge": _selectors,

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Nanoseconds
+from zcluster.cached_reads.copies import ReadOp
+from zcluster.cached_reads.reader import TableReader
 from zcluster.client.connection import DAMAGED, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
@@ -78,6 +80,7 @@ class BaseClusterBackend(BaseBackend):
         self.place = spec.socket_directory
         self._frames_in_flight = frames_in_flight
         self._outdated = outdated
+        self._copies = TableReader(spec.path)
         self._closed = False
         self._probe_succeeded: bool | None = None  # None until VERSION_PROBE was sent
 
@@ -126,6 +129,11 @@ class ClusterBackend(BaseClusterBackend, Backend):
         return only_result(self._connected().run_all([op], size_bytes, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
+        if consistency == "cached" and type(op) is tuple:  # `KV.call` sends lists, and hands out mutable results
+            copy = self._copies.find(op)
+            if copy is not None:
+                return copy.result
+            return self._read_and_keep(op, timeout)
         connection = self._connected()
         try:
             return connection.read(op, consistency, timeout)
@@ -135,6 +143,14 @@ class ClusterBackend(BaseClusterBackend, Backend):
             if not connection.is_abandoned:
                 raise
         return self.read(op, consistency, timeout)
+
+    def _read_and_keep(self, op: ReadOp, timeout: float) -> Any:
+        """Make a linearizable read, and keep a copy of its result if the change table can vouch for it."""
+        keep = self._copies.prepare(op, self.cluster_id())
+        result = self.read(op, "linearizable", timeout)
+        if keep is not None:
+            keep(result)
+        return result
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         if self._needs_probe(ops):
@@ -231,6 +247,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
     @shielded
     def close(self) -> None:
         self._closed = True
+        self._copies.close()
         for connections in (self._connections, self._spares):
             connection = connections.pop(liveness.forks, None)
             if connection is not None:

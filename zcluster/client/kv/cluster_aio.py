@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from zcluster.base import wire
 from zcluster.base.types import Nanoseconds
+from zcluster.cached_reads.copies import ReadOp
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import (
     VERSION_PROBE,
@@ -40,6 +41,8 @@ T = TypeVar("T")
 
 _ALWAYS_KNOWN: Final = frozenset([wire.OP_INDEX, *(row.code for row in OPERATIONS.rows.values() if row.version == 1)])
 """Operations that every cluster knows. Their callers await the connection's future, with no coroutine in between."""
+CACHED_READS_PER_TURN: Final = 100
+"""After this many cached reads other tasks get a turn, so that a loop of such reads does not block them."""
 
 _running_loop = asyncio.get_running_loop
 
@@ -51,6 +54,7 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         super().__init__(spec, frames_in_flight, outdated)
         self._connections: dict[int, LoopConnection] = {}  # by the id of the loop
         self._latest: LoopConnection | None = None
+        self._cached_reads = 0
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Awaitable[Any]:
         if op[0] in _ALWAYS_KNOWN:
@@ -63,9 +67,25 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         return only_result(await self._connected().run_all([op], size_bytes, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
+        if consistency == "cached" and type(op) is tuple:  # `AsyncKV.call` sends lists, and hands out mutable results
+            return self._read_cached(op, timeout)
         if op[0] in _ALWAYS_KNOWN:
             return self._connected().read(op, consistency, timeout)
         return self._send_newer(self._connected().read, op, consistency, timeout)
+
+    async def _read_cached(self, op: ReadOp, timeout: float) -> Any:
+        """Return a valid copy's result. Otherwise make a linearizable read, and keep a copy if that is possible."""
+        self._cached_reads += 1
+        if not self._cached_reads % CACHED_READS_PER_TURN:
+            await asyncio.sleep(0)
+        copy = self._copies.find(op)
+        if copy is not None:
+            return copy.result
+        keep = self._copies.prepare(op, self.cluster_id())
+        result = await self.read(op, "linearizable", timeout)
+        if keep is not None:
+            keep(result)
+        return result
 
     async def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         if self._needs_probe(ops):
@@ -140,6 +160,7 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
     def close(self) -> None:
         """Close the connections of all loops. Any thread may call this."""
         self._closed = True
+        self._copies.close()
         self._latest = None
         while self._connections:
             _, connection = self._connections.popitem()

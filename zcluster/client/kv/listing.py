@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zcluster.base import wire
+from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.client.kv.operations import checked_range, list_page, take_page
 from zcluster.client.requests import AtReplica, Consistency, Op, ScanLost, consistency_code
 from zcluster.errors import NotSupported
@@ -49,7 +50,9 @@ class Listing:
         self._scan_id = scan_id
         self._with_values = with_values
         self._can_scan = True
-        self._start(scan=self._limit is None or self._limit > ONE_PAGE_KEYS)
+        is_short = self._limit is not None and self._limit <= ONE_PAGE_KEYS
+        may_have_copy = consistency == "cached" and with_values and self._prefix.startswith(LISTED_PREFIX)
+        self._start(scan=not (is_short or may_have_copy))  # only plain pages are kept as copies
         self.done = self._limit == 0
 
     def _start(self, *, scan: bool) -> None:

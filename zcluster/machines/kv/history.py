@@ -171,6 +171,13 @@ class History:
                 break
         return blocks[::-1]
 
+    def keys_after(self, revision: int) -> list[str]:
+        """Return the key of each change after a revision that is not below `first`, oldest first."""
+        keys: list[str] = []
+        for block in self.blocks(revision):
+            keys += block.changes[2 * max(revision - block.first, 0) :: 2]
+        return keys
+
     def recent(self, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (revision, key, new value or None) of all changes after a revision that is not below `first`."""
         assert revision >= self.first, f"changes after {revision} are gone; {self.first} is the oldest"

@@ -1,0 +1,163 @@
+"""The rule that keeps a copy valid, and what a replica's machine enters into the table."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from zcluster.base import wire
+from zcluster.cached_reads import table
+from zcluster.cached_reads.copies import COPY_BYTES, Copies
+from zcluster.cached_reads.publishing import Publisher
+from zcluster.cached_reads.table import LISTED_PREFIX, Column, row_of
+from zcluster.config import NODES_MAX, Settings
+from zcluster.coordination.queue import path
+from zcluster.node.features import machine_for
+
+
+class Table:
+    """A table in memory, with one client's copies."""
+
+    def __init__(self, **options):
+        self.memory = bytearray(table.TABLE_BYTES)
+        self.columns = [Column(memoryview(self.memory), number) for number in range(table.COLUMNS)]
+        self.copies = Copies(self.read, **options)
+
+    def read(self, size, offset):
+        return bytes(self.memory[offset : offset + size])
+
+    def keep(self, key, value=b"v"):
+        op = (wire.OP_GET, key)
+        self.copies.keep(op, self.copies.prepare(op), value)
+
+    def has(self, key):
+        return self.copies.find((wire.OP_GET, key)) is not None
+
+
+def new_machine(version=wire.VERSION, **settings):
+    machine = machine_for(Settings(**settings))
+    machine.upgrade(version)
+    return machine
+
+
+def put(key):
+    return [wire.OP_PUT, key, b"1"]
+
+
+def test_the_layout_is_that_of_cluster_version_7():
+    assert table.COLUMNS == NODES_MAX
+    assert (table.TABLE_BYTES, row_of("greeting"), row_of("größe")) == (589_896, 1195, 2441)
+    assert path("service", "web").startswith(LISTED_PREFIX)
+
+
+@pytest.mark.parametrize("column", range(table.COLUMNS))
+def test_a_change_on_any_node_ends_the_copy_of_its_key_alone(column):
+    shared = Table()
+    shared.keep("größe")
+    shared.keep("other", None)
+    shared.columns[column].raise_keys(["größe"], 0)
+    assert not shared.has("größe")
+    assert shared.has("other")
+
+
+def test_a_follower_that_catches_up_ends_no_copy_until_it_is_ahead():
+    shared = Table()
+    shared.columns[0].raise_keys(["a", "a"], 0)
+    shared.keep("a")
+    for revision in (0, 1):
+        shared.columns[1].raise_keys(["a"], revision)
+        assert shared.has("a")
+    shared.columns[1].raise_keys(["a"], 2)
+    assert not shared.has("a")
+
+
+def test_a_change_during_the_read_ends_its_copy():
+    shared = Table()
+    op = (wire.OP_GET, "a")
+    copy = shared.copies.prepare(op)
+    shared.columns[0].raise_keys(["a"], 0)
+    shared.copies.keep(op, copy, b"old")
+    assert not shared.has("a")
+
+
+@pytest.mark.parametrize("how", ["retired", "cut short"])
+def test_a_table_that_was_left_vouches_for_nothing(how):
+    shared = Table()
+    shared.keep("a")
+    if how == "retired":
+        shared.columns[4].raise_all(table.RETIRED)
+    else:
+        shared.memory = bytearray()
+    assert not shared.has("a")
+    assert shared.copies.prepare((wire.OP_GET, "a")) is None
+
+
+def test_a_row_that_changes_between_two_looks_is_not_trusted():
+    revisions = count(1)
+    copies = Copies(lambda size, offset: next(revisions).to_bytes(size, "little"))
+    assert copies.prepare((wire.OP_GET, "a")) is None
+
+
+def test_copies_are_bounded_and_those_in_use_stay():
+    shared = Table(bytes_max=100 * (COPY_BYTES + 1000))
+    shared.keep("hot")
+    for number in range(1000):
+        shared.keep(f"{number:04}", bytes(996))
+        assert shared.has("hot")
+    shared.keep("large", bytes(20_000))
+    assert not shared.has("large")
+    kept = [number for number in reversed(range(1000)) if shared.has(f"{number:04}")]
+    assert 45 <= len(kept) <= 100
+    assert min(kept) >= 900
+
+
+def test_only_listings_of_services_are_kept_and_any_registration_ends_them():
+    shared = Table()
+    assert shared.copies.prepare((wire.OP_LIST, "zcluster/", None, 10)) is None
+    assert shared.copies.prepare((wire.OP_TTL, "a")) is None
+    op = (wire.OP_LIST, LISTED_PREFIX + "web/", None, 10)
+    shared.copies.keep(op, shared.copies.prepare(op), [[], False])
+    shared.columns[0].raise_keys(["a", "zcluster/lock/a"], 0)
+    assert shared.copies.find(op) is not None
+    shared.columns[0].raise_keys(["a", LISTED_PREFIX + "web/first", "b"], 2)
+    assert shared.copies.find(op) is None
+
+
+def test_changes_in_several_blocks_of_the_history_get_their_own_revisions():
+    shared = Table()
+    machine = new_machine()
+    publisher = Publisher(lambda: shared.columns[2], machine)
+    keys = [f"key{number}" for number in range(2_500)]
+    for start in range(0, len(keys), 100):
+        machine.kv.apply([put(key) for key in keys[start : start + 100]])
+        if start in (0, 2_300, 2_400):
+            publisher.publish(machine)
+    expected = [0] * table.ROWS
+    for revision, key in enumerate(keys, 1):
+        expected[row_of(key)] = revision
+    assert memoryview(shared.memory).cast("Q")[2 :: table.COLUMNS].tolist() == expected
+
+
+def test_changes_that_have_left_the_history_end_all_copies():
+    shared = Table()
+    machine = new_machine(history_changes=8)
+    publisher = Publisher(lambda: shared.columns[0], machine)
+    shared.keep("first")
+    for key in ["first", *["later"] * 50]:
+        machine.kv.apply([put(key)])
+    assert machine.kv.changes.first > 1
+    publisher.publish(machine)
+    assert not shared.has("first")
+
+
+def test_no_table_is_asked_for_while_older_nodes_may_run():
+    asked = []
+    machine = new_machine(table.SINCE_VERSION - 1)
+    publisher = Publisher(lambda: asked.append(machine.version), machine)
+    machine.kv.apply([put("a")])
+    publisher.publish(machine)
+    machine.upgrade(table.SINCE_VERSION)
+    publisher.publish(machine)
+    publisher.publish(machine)
+    assert asked == [table.SINCE_VERSION]
