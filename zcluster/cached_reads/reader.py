@@ -38,7 +38,7 @@ class _OpenTable:
     def __init__(self, cluster: Path, cluster_id: str) -> None:
         self.cluster_id = cluster_id
         self.forks = liveness.forks
-        self.trusted_until = _monotonic_ns() + CONFIRM_EVERY_NS
+        self.confirmed_at = _monotonic_ns()
         self._path = f"{cluster}/{table_file.relative_path(cluster_id)}"
         self._descriptor = os.open(self._path, os.O_RDONLY | table_file.OPEN_FLAGS)
         self._status = os.fstat(self._descriptor)
@@ -57,7 +57,7 @@ class _OpenTable:
             return False
         if not table_file.is_still(status, self._status):
             return False
-        self.trusted_until = now + CONFIRM_EVERY_NS
+        self.confirmed_at = now
         return True
 
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
@@ -82,7 +82,9 @@ class TableReader:
         table = self._table
         if table is None:
             return None
-        if table.forks == liveness.forks and (_monotonic_ns() < table.trusted_until or table.confirm()):
+        # A test library may have frozen the clock or set it back. Then every read confirms the name.
+        is_recent = 0 < _monotonic_ns() - table.confirmed_at < CONFIRM_EVERY_NS
+        if table.forks == liveness.forks and (is_recent or table.confirm()):
             try:
                 return table.copies.find(op)
             except OSError:
