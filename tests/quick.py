@@ -15,6 +15,7 @@ UNIT = "tests/unit/"
 CHOSEN = {
     "store.md": [
         "e2e/test_survival.py::test_kill_cycles_lose_nothing",
+        "e2e/test_cached_reads.py::test_every_kind_of_change_is_seen_at_once",
         "e2e/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
         "e2e/interruptions/test_timers.py::test_timers_disturb_no_other_call_thread_lease_or_watch",
     ],

@@ -48,6 +48,20 @@ def test_keys_reach_the_store_unchanged(call, client, key):
         assert call("GET", f"/kv/{path}").problem == (404, "NotFound")
 
 
+def test_a_repeated_get_asks_no_node(call, client, cluster):
+    client.kv.put("repeated", b"1")
+    assert call("GET", "/kv/repeated").body == b"1"
+    for node in cluster.nodes.values():
+        node.pause()
+    try:
+        assert call("GET", "/kv/repeated").body == b"1"
+    finally:
+        for node in cluster.nodes.values():
+            node.resume()
+    client.kv.put("repeated", b"2")
+    assert call("GET", "/kv/repeated").body == b"2"
+
+
 def test_conditions_follow_http(call, client):
     assert call("PUT", "/kv/if", b"0", if_match="*").status == 412
     assert call("PUT", "/kv/if", b"0", if_match='"0"').status == 412

@@ -81,6 +81,21 @@ class Get(Calls):
         assert self.client.kv.get(f"{self.name}/{token}", timeout=WAIT_S) == token.encode()
 
 
+class CachedGet(Calls):
+    """Each call finds an outdated copy, reads again, and then finds a valid one."""
+
+    modules = ("zcluster.cached_reads",)
+
+    def prepare(self, token):
+        key = f"{self.name}/{token}"
+        assert self.client.kv.get(key, consistency="cached", timeout=WAIT_S) is None
+        self.witness.kv.put(key, token.encode(), timeout=WAIT_S)
+
+    def call(self, token):
+        for _ in range(2):
+            assert self.client.kv.get(f"{self.name}/{token}", consistency="cached", timeout=WAIT_S) == token.encode()
+
+
 class Transaction(Calls):
     modules = ("zcluster.client.kv",)
 
@@ -377,6 +392,7 @@ SERVED_IN_FINALIZERS = (Increment, Get, Transaction, Leasing, Append, Enqueue, J
 KINDS = [
     Increment,
     Get,
+    CachedGet,
     Transaction,
     Leasing,
     Locking,

@@ -130,6 +130,18 @@ def test_a_member_uses_every_feature_but_cannot_manage(machine: Machine) -> None
         assert "only the owner can" in machine.z(MEMBER, line, code=2)
 
 
+def test_a_member_has_cached_reads_but_cannot_write_their_table(machine: Machine) -> None:
+    program = (
+        "import zcluster; from zcluster.client.kv.cluster import ClusterBackend; kv = zcluster.connect().kv;"
+        "kv.put('flag', b'on'); kv.get('flag', consistency='cached'); ClusterBackend._connected = None;"
+        "print(kv.get('flag', consistency='cached'))"
+    )
+    assert machine.run(MEMBER, "-c", program) == "b'on'\n"
+    (table,) = machine.cluster.glob("run/*.changes")
+    assert "PermissionError" in machine.run(MEMBER, "-c", f"open({str(table)!r}, 'r+b')", code=1)
+    assert "PermissionError" in machine.run(STRANGER, "-c", f"open({str(table)!r}, 'rb')", code=1)
+
+
 def test_a_user_outside_the_group_is_locked_out(machine: Machine) -> None:
     assert "--group" in machine.z(STRANGER, "get guest", code=2)
     assert json.loads(machine.z(STRANGER, "ls --json"))["clusters"][0]["state"] == "no permission"
