@@ -13,7 +13,7 @@ from zcluster.config import gateway_url, load_spec
 from zcluster.errors import Error
 from zcluster.gateway import SERVER_PACKAGES, require_packages
 from zcluster.system.deployments import GATEWAY, Report, write_report
-from zcluster.system.entry import check_arguments
+from zcluster.system.entry import check_arguments, show_name
 from zcluster.transport.liveness import exit_with_owner
 
 LOGGER = logging.getLogger("zcluster.gateway")
@@ -22,6 +22,7 @@ LOGGER = logging.getLogger("zcluster.gateway")
 def main(arguments: list[str]) -> int:
     """Serve the cluster in the directory `arguments[0]`, and return the exit code."""
     check_arguments(arguments, "zcluster.gateway CLUSTER_DIRECTORY")
+    show_name(GATEWAY)
     exit_with_owner()
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     LOGGER.setLevel(logging.INFO)

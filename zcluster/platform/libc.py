@@ -12,8 +12,34 @@ from typing import Any, Final
 _SPAWN_FLAGS: Final = 0x04 | 0x08 | (0x400 if sys.platform == "darwin" else 0x80)  # SETSIGDEF, SETSIGMASK, SETSID
 _OPAQUE_WORDS: Final = 128
 """Room for any structure of posix_spawn(3); the largest has 336 bytes."""
+_PR_SET_MM: Final = 35
+_PR_SET_MM_MAP: Final = 14
+_STAT_FIELDS: Final = {
+    "start_code": 26,
+    "end_code": 27,
+    "start_stack": 28,
+    "start_data": 45,
+    "end_data": 46,
+    "start_brk": 47,
+    "arg_start": 48,
+    "arg_end": 49,
+}
+"""The numbers that proc_pid_stat(5) gives to these addresses."""
 
 _library: Final = ctypes.CDLL(None, use_errno=True)
+_shown_environments: Final[list[object]] = []  # the kernel reads these buffers for as long as the process lives
+
+
+class _MemoryMap(ctypes.Structure):
+    """Linux's `struct prctl_mm_map`."""
+
+    _fields_ = (
+        *((name, ctypes.c_uint64) for name in ("start_code", "end_code", "start_data", "end_data", "start_brk", "brk")),
+        *((name, ctypes.c_uint64) for name in ("start_stack", "arg_start", "arg_end", "env_start", "env_end")),
+        ("auxv", ctypes.c_void_p),
+        ("auxv_size", ctypes.c_uint32),
+        ("exe_fd", ctypes.c_int32),
+    )
 
 
 def spawn_session(command: list[str], environment: Mapping[str, str], actions: Sequence[tuple[Any, ...]]) -> int:
@@ -67,6 +93,34 @@ def soft_limit_of(pid: int, kind: int) -> int:
     limits = (ctypes.c_long * 2)()
     call("prlimit", pid, kind, None, limits)
     return int(limits[0])
+
+
+def relabel(words: bytes, variables: bytes) -> None:
+    """Make Linux show another command line and environment for this process. Each of their strings ends with a zero.
+
+    PR_SET_MM_MAP needs no privilege, but a kernel with CONFIG_CHECKPOINT_RESTORE. It sets all addresses at once.
+
+    The words overwrite the original ones, and zeros keep up their count. `setproctitle` finds them by counting
+    backwards from the original environment, so it still works in a task.
+    """
+    with open("/proc/self/stat", "rb") as file:
+        fields = file.read().rpartition(b")")[2].split()  # from the third field on
+    layout = _MemoryMap(exe_fd=-1, **{name: int(fields[number - 3]) for name, number in _STAT_FIELDS.items()})
+    room_bytes = layout.arg_end - layout.arg_start
+    if len(words) > room_bytes:
+        raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
+    environment = ctypes.create_string_buffer(variables)
+    _shown_environments.append(environment)
+    layout.arg_end = layout.arg_start + len(words)
+    layout.env_start = ctypes.addressof(environment)
+    layout.env_end = layout.env_start + len(variables)
+    _library.sbrk.restype = ctypes.c_void_p
+    while layout.brk != _library.sbrk(ctypes.c_long(0)):  # again if an allocation has moved the heap's end meanwhile
+        layout.brk = _library.sbrk(ctypes.c_long(0))
+        call("prctl", _PR_SET_MM, _PR_SET_MM_MAP, ctypes.byref(layout), ctypes.sizeof(layout), 0)
+    missing_words = ctypes.string_at(layout.arg_start, room_bytes).count(0) - words.count(0)
+    filler = (b"\0" * missing_words).rjust(room_bytes - len(words))
+    ctypes.memmove(layout.arg_start, words + filler, room_bytes)
 
 
 def read_sysctl(name: str) -> str:

@@ -14,7 +14,7 @@ import select
 import signal
 import sys
 from _socket import AF_UNIX, SOCK_DGRAM, socket  # `socket` is slow to import
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from struct import Struct
 from typing import TYPE_CHECKING, Final
@@ -242,6 +242,19 @@ def list_threads() -> list[Thread]:
         name = before.partition(b"(")[2].decode(errors="replace")
         threads.append(Thread(int(entry), name, is_sleeping=after.startswith(b" S")))
     return threads
+
+
+def set_process_name(name: str) -> None:
+    with suppress(OSError), open("/proc/self/comm", "wb", buffering=0) as file:
+        file.write(os.fsencode(name))
+
+
+def relabel(command: Sequence[str], environment: Mapping[str, str]) -> None:
+    from zcluster.platform import libc
+
+    words = b"".join(os.fsencode(word) + b"\0" for word in command)
+    variables = b"".join(os.fsencode(f"{name}={value}") + b"\0" for name, value in environment.items())
+    libc.relabel(words, variables)
 
 
 def resident_bytes() -> int:

@@ -90,6 +90,12 @@ def share_with_children() -> None:
             snapshot.data = map_file(descriptor)
 
 
+def is_snapshot_file(status: os.stat_result) -> bool:
+    """Return whether this is the status of the file in which this process keeps its snapshot."""
+    snapshot = keeping.keep()
+    return snapshot is not None and snapshot.file is not None and os.path.samestat(status, snapshot.file[1])
+
+
 def _open(snapshot: Snapshot) -> int:
     """Return a new descriptor, from INHERITED_MIN on, of a file that holds the snapshot.
 

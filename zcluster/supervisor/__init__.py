@@ -9,8 +9,8 @@
            └─ jobs.1    a job runner        likewise; one for each deployment
 
 The supervisor finds its children again when it was killed, and leaves nothing behind when a private cluster's owner is
-gone. Not here: what the processes do (`node`, `tasks`, `jobs`). They are started by `python -m` and never imported, so
-that a child inherits no state from the supervisor.
+gone. Not here: what the processes do (`node`, `tasks`, `jobs`). A new supervisor forks the first of them
+(`system.forking`), and starts all later ones by `python -m`.
 
     main         one loop over pidfds, the control socket and timers; what each request does; the logs
     requests     the supervisor's end of the control socket

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -43,6 +43,7 @@ from zcluster.system import deployments, run_files
 from zcluster.system import process as system
 from zcluster.system.control import CLEANUP, Commands
 from zcluster.system.deployments import GATEWAY, JOBS, Declared, Deployment, Report
+from zcluster.system.forking import Forker
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
@@ -320,11 +321,15 @@ class Fleet:
     def log_path(self, child: Child) -> Path:
         return system.log_path(self.spec.path, child.name)
 
-    def start(self, child: Child, now: int) -> None:
+    def start(self, child: Child, now: int, forker: Forker | None = None) -> None:
         """Start the process of a child that has none, and write its run file.
+
+        Args:
+            forker: starts the process if it can. Otherwise the process is a new interpreter.
 
         Raises:
             OSError: No processes or memory left.
+            Forked: This process is the child.
         """
         assert child.process is None
         log = self.log_path(child)
@@ -345,7 +350,15 @@ class Fleet:
             arguments.append(msgspec.json.encode(brief).decode())
             python = child.deployment.python
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
-        child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log, python=python)
+        if forker is not None:
+            alone = sum(other.kind == child.kind for other in self.children.values()) == 1
+            child.process = forker.fork(
+                child.name, child.kind, arguments, environment=environment, log=log, alone=alone
+            )
+        if child.process is None:
+            child.process = system.spawn(
+                child.name, child.kind, arguments, environment=environment, log=log, python=python
+            )
         child.process.identity = msgspec.structs.replace(child.process.identity, version=__version__)
         child.started = now
         if child.kind == "replica":
@@ -487,15 +500,22 @@ class Fleet:
         log = self.log_path(child)
         return run_files.log_tail(log, 2) if _size_of(log) != child.log_bytes else ""
 
-    def start_due(self, now: int) -> list[Child]:
-        """Start each wanted child that has no process and whose restart delay has passed. Return those started."""
+    def start_due(
+        self, now: int, forker: Forker | None = None, on_start: Callable[[Child], None] = lambda child: None
+    ) -> list[Child]:
+        """Start each wanted child that has no process and whose restart delay has passed. Return those started.
+
+        Args:
+            forker: see `start`.
+            on_start: called right after each start, because a forked child is running before the next one starts.
+        """
         self._look_for_room(now)
         started = []
         for child in self.children.values():
             if child.process is None and self.wanted(child) and (child.restart_at or 0) <= now:
                 child.restarts += child.exit_ms is not None
                 try:
-                    self.start(child, now)
+                    self.start(child, now, forker)
                 except FileNotFoundError:
                     if child.deployment is None or not child.deployment.python:
                         raise
@@ -503,6 +523,7 @@ class Fleet:
                     child.restart_at = now + IMPORT_AGAIN_MS * MS
                 else:
                     started.append(child)
+                    on_start(child)
         return started
 
     def _look_for_room(self, now: int) -> None:

@@ -48,6 +48,8 @@ from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
 from zcluster.system.deployments import GATEWAY, JOBS, Deployment
+from zcluster.system.entry import show_name
+from zcluster.system.forking import Forked, Forker
 from zcluster.system.process import Process
 from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
@@ -77,8 +79,12 @@ class Supervisor:
         self.reconciler: Reconciler | None = None  # likewise
 
     # -- start and end ------------------------------------------------------------------------------------------------
-    def begin(self) -> None:
-        """Adopt the live processes and start the missing ones. The slow imports follow while the children start."""
+    def begin(self, forker: Forker | None) -> None:
+        """Adopt the live processes and start the missing ones. The slow imports follow while the children start.
+
+        Raises:
+            Forked: This process is a child that `forker` has started.
+        """
         for number in (self._signals, self._signal_write):
             os.set_blocking(number, False)
         signal.set_wakeup_fd(self._signal_write, warn_on_full_buffer=False)
@@ -89,7 +95,7 @@ class Supervisor:
             return
         for child in self.fleet.adopt(time.monotonic_ns()):
             self.note("adopted", child)
-        self.start_due()
+        self.start_due(forker)
 
     def open_control(self) -> None:
         """Bind the control socket, and create the objects that handle its requests.
@@ -292,20 +298,22 @@ class Supervisor:
                 if self.reconciler is not None:
                     self.reconciler.look_again(now)
 
-    def start_due(self) -> None:
+    def start_due(self, forker: Forker | None = None) -> None:
         """Start the children that are due. After an error, all that are still missing are tried again in a second."""
         now = time.monotonic_ns()
         try:
-            for child in self.fleet.start_due(now):
-                self.note("started", child)
-                if child.kind == "replica" and self.reconciler is not None:
-                    self.reconciler.wake_if_unsettled()  # it may be the one that a change has given up
+            self.fleet.start_due(now, forker, self._on_start)
         except (Error, OSError) as error:  # out of processes, memory or disk, say: try again soon, never give up
             self.note("start_failed", None, error=type(error).__name__, reason=str(error))
             for child in self.fleet.children.values():
                 if child.process is None and self.fleet.wanted(child):
                     child.restart_at = now + SECOND
                     child.exit_text, child.exit_ms = f"cannot be started: {error}", time.time_ns() // MS
+
+    def _on_start(self, child: Child) -> None:
+        self.note("started", child)
+        if child.kind == "replica" and self.reconciler is not None:
+            self.reconciler.wake_if_unsettled()  # it may be the one that a change has given up
 
     def check_creation(self, now: int) -> None:
         """Mark a new cluster as `created` in cluster.json once every replica has answered.
@@ -694,10 +702,13 @@ class Logs:
 
 
 # -- the process ------------------------------------------------------------------------------------------------------
-def main(arguments: list[str], commands: Commands | None = None) -> int:
+def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bool = False) -> int:
     """Take the cluster's lock and supervise it until it stops or a successor takes over. Return the exit code.
 
     The process that started this one learns through `--ready-fd` whether the start has succeeded.
+
+    Raises:
+        Forked: With `may_fork`, in a child.
     """
     if len(arguments) % 2 == 0:
         sys.stderr.write("this is an internal process of zcluster; use: zcluster up\n")
@@ -709,6 +720,9 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
         os.set_inheritable(ready_fd, False)
     try:
         system.require_platform()
+        forker = None
+        if may_fork and ready_fd >= 0:  # a supervisor started by hand may have other options and signals than a child
+            forker = Forker([ready_fd])
         raise_open_files()
         share_with_children()
         if "--commands" in options:
@@ -723,7 +737,8 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
         if owner is not None:
             run_files.write_file(owner_path, owner.encode())
         supervisor = Supervisor(spec, owner=owner, commands=commands or DEFAULT_COMMANDS, lock=held)
-        supervisor.begin()
+        supervisor.begin(forker)
+        show_name("supervisor")
         try:
             supervisor.open_control()
             run_files.write_run_file(spec.path, system.identify_self("supervisor"))
@@ -758,7 +773,16 @@ def hand_over(directory: Path, owner: str | None, commands: Commands | None) -> 
     return 0
 
 
+def run_process(arguments: list[str]) -> None:
+    """Run the supervisor and exit. In a child that it has forked, run the child's entry point instead."""
+    try:
+        sys.exit(main(arguments, may_fork=True))
+    except Forked as forked:
+        child = forked
+    child.run()
+
+
 if __name__ == "__main__":
     gc.freeze()
     gc.enable()
-    sys.exit(main(sys.argv[1:]))
+    run_process(sys.argv[1:])

@@ -1,6 +1,7 @@
 """One process of a cluster, seen from outside: its identity, the files that name it, and how it is asked.
 
     process      spawn, identify, signal, wait, collect: the operating system's side
+    forking      start the first processes as forks of the supervisor
     run_files    what is written about processes: run files, locks, logs; removing it all; is there room on the disk
     node_failures
                  why nodes have given up, as a client can tell from their files
@@ -14,7 +15,7 @@
     mounts       the kind of file system that a path is on
     guests       processes of another user or PID namespace
     processors   the number of processors that a process may use
-    entry        what a cluster's process says when it is wrongly started by hand
+    entry        a cluster's process's name in `ps`, and what it says when it is wrongly started by hand
 
 Used by those that keep processes running (`supervisor`) and by those that act on a cluster (`admin`), both from above.
 Not here: what any process is for.

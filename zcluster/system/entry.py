@@ -1,4 +1,4 @@
-"""The processes that a supervisor starts with `python -m`: what they say to a person who starts one by hand, wrongly.
+"""The processes that a supervisor starts with `python -m`: their names in `ps`, and their answer to wrong arguments.
 
 Not here: what the processes do; how they are started (`supervisor`).
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from zcluster import platform
 from zcluster.config import load_spec
 from zcluster.errors import Error
 
@@ -30,6 +31,14 @@ def check_arguments(arguments: Sequence[str], usage: str) -> None:
             spec.replica_id(arguments[words.index("NODE")])
     except Error as error:
         _refuse(f"{module}: {error}")
+
+
+def show_name(name: str) -> None:
+    """Let `top` and `ps -o comm` show this process as `zc-NAME`.
+
+    The prefix is not "zcluster": new threads inherit the name, and `fork_safety` trusts threads that begin so.
+    """
+    platform.set_process_name(f"zc-{name}")
 
 
 def _refuse(text: str) -> None:

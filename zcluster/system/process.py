@@ -332,7 +332,7 @@ def spawn(
         raise Error("zcluster cannot start processes, because sys.executable is empty in this Python")
     if getattr(sys, "frozen", False):  # each child would run the program itself again
         raise Error("a frozen program cannot start a cluster; start one with `zcluster up`, and connect to it")
-    run_id = os.urandom(8).hex()
+    run_id = new_run_id()
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions: list[tuple[int, ...] | tuple[int, int, str, int, int]] = []
     if pass_descriptor is not None:
@@ -362,11 +362,20 @@ def spawn(
             f"{sys.executable} no longer exists: the virtual environment that started this cluster was moved or "
             "deleted. Restore it, or run zcluster from another environment, which then takes over the cluster"
         ) from None
-    stat = read_stat(pid)
-    assert stat is not None, "a child that has not been reaped can be seen"
-    process = Process(_identity(pid, stat, name, kind, run_id), platform.open_process(pid), own=True)
+    process = own_child(pid, name, kind, run_id)
     _wait_recognizable(process)
     return process
+
+
+def new_run_id() -> str:
+    return os.urandom(8).hex()
+
+
+def own_child(pid: int, name: str, kind: str, run_id: str) -> Process:
+    """Return the handle of a child that this process has just started."""
+    stat = read_stat(pid)
+    assert stat is not None, "a child that has not been reaped can be seen"
+    return Process(_identity(pid, stat, name, kind, run_id), platform.open_process(pid), own=True)
 
 
 def lacks_interpreter(pid: int) -> bool:

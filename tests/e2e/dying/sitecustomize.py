@@ -18,7 +18,7 @@ from typing import Any
 
 STEPS = frozenset(
     ("os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.truncate", "os.link", "os.chmod", "os.posix_spawn")
-)
+) | {"os.fork"}
 
 
 def process_name(arguments: list[str]) -> str:
@@ -40,8 +40,17 @@ def is_step(event: str, arguments: tuple[Any, ...]) -> bool:
 class Dying:
     """The hook of one process."""
 
-    def __init__(self, order: str) -> None:
-        self.order = order
+    def __init__(self, place: str) -> None:
+        self.place = place
+        self.reset()
+        os.register_at_fork(after_in_child=self.reset)
+
+    @property
+    def order(self) -> str:
+        """The supervisor's forks inherit this hook, and get their names afterwards."""
+        return os.path.join(self.place, process_name(sys.orig_argv) or "left-alone")
+
+    def reset(self) -> None:
         self.seen: tuple[int, int] | None = None  # the order that counts: its file
         self.at = 0
         self.taken = 0
@@ -77,6 +86,5 @@ class Dying:
 
 
 place = os.environ.get("ZCLUSTER_TEST_DYING", "")
-mine = process_name(sys.orig_argv)
-if place and mine:
-    sys.addaudithook(Dying(os.path.join(place, mine)))
+if place and process_name(sys.orig_argv):
+    sys.addaudithook(Dying(place))

@@ -6,7 +6,7 @@ import errno
 import functools
 import os
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -173,6 +173,22 @@ class StopProbe:
 
     def close(self) -> None:
         pass
+
+
+def set_process_name(name: str) -> None:
+    """Set the short name that `top` and `ps -o comm` show for this process, where the system allows it.
+
+    Linux keeps 15 bytes. Threads and forks that start later inherit the name.
+    """
+
+
+def relabel(command: Sequence[str], environment: Mapping[str, str]) -> None:
+    """Replace what `command_line` and `environment_of` report for this process, which must have only one thread.
+
+    Raises:
+        OSError: The system cannot do it, or the command is longer than the one that the process was started with.
+    """
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
 
 def resident_bytes() -> int:

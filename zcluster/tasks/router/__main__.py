@@ -8,11 +8,12 @@ if __name__ == "__main__":
 import sys
 
 from zcluster.actors.hosting.router import Actors
-from zcluster.system.entry import check_arguments
+from zcluster.system.entry import check_arguments, show_name
 from zcluster.tasks.router.loop import main
 
 if __name__ == "__main__":
     gc.freeze()
     gc.enable()
     check_arguments(sys.argv[1:], "zcluster.tasks.router CLUSTER_DIRECTORY")
+    show_name("router")
     sys.exit(main(sys.argv[1:], Actors))

@@ -27,6 +27,7 @@ import zmq
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
+from zcluster.system.entry import show_name
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import failed_run
 from zcluster.tasks.hosting import WorkerActors
@@ -441,6 +442,7 @@ def main(arguments: list[str], make_actors: MakeActors) -> int:
     if spec.ephemeral and name == "n1.w1" and len(spec.nodes) == 1:  # an executor's cluster: a task will come soon
         with suppress(OSError):
             zygote_connection = zygote.fork_early(zygote.socket_path(spec, name))
+    show_name(name)  # after the fork, so that the processes of users' code keep Python's name
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     exit_with_owner()
