@@ -23,6 +23,7 @@ MEMBERS, ACTORS = 100, 30
 SETTLE_S = 1.0
 
 UP = "from the start command until the cluster serves, s"
+EXECUTOR = "from the call Executor(2) until its first result, s"
 IDLE = "CPU use of an idle cluster, % of a core"
 MEMORY = "memory of an empty replica, MB"
 WAITING = f"CPU use with {MEMBERS} waiting group members and {ACTORS} idle actors, % of a core"
@@ -47,6 +48,16 @@ def empty(system: str, scale: float) -> Figures:
             return idle_figures(up_s, [pid for pid, _ in processes], replicas, scale)
         finally:
             command("down", "--purge", "--yes")
+
+
+def executor(system: str, scale: float) -> Figures:
+    """Time the start of a private cluster and one task. The program's own import of `Executor` is not included."""
+    from zcluster import Executor
+
+    began = time.perf_counter()
+    with Executor(2) as pool:
+        pool.submit(abs, -1).result()
+        return {EXECUTOR: time.perf_counter() - began}
 
 
 class Idle:
@@ -91,6 +102,7 @@ EXPERIMENTS = {
         rounds=2,
         targets=limits({UP: 1, IDLE: 2, MEMORY: 50}),
     ),
+    "executor": Experiment(executor, (ONE_NODE,), rounds=7),
     "waiting": Experiment(waiting, (OWN,), targets=limits({WAITING: 4}, main=True)),
 }
 

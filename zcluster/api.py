@@ -21,7 +21,7 @@ from zcluster.adapters import adapter_for, check_stream_address, is_address
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
-from zcluster.config import ClusterSpec, cluster_directory
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, ClusterSpec, find_directory
 from zcluster.errors import Closed, InvalidInput
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
@@ -57,9 +57,6 @@ T = TypeVar("T")
 K = TypeVar("K")
 F = TypeVar("F", bound=Future[Any])
 Where = str | os.PathLike[str]
-
-DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
-NAME_VARIABLE = "ZCLUSTER_NAME"
 
 
 class Client(metaclass=HidesInternals):
@@ -830,20 +827,6 @@ def _open_external(address: str, on_failure: ExitStack) -> System:
 def new_client(spec: ClusterSpec) -> Client:
     """Create a client of a cluster, without checking that it runs."""
     return Client(Systems.only(cluster_system(spec)))
-
-
-def find_directory(name: str | os.PathLike[str] | None) -> Path:
-    """Return the directory of a cluster given by name, by path or by the environment; see `connect`."""
-    if name is None:
-        inside = os.environ.get(DIRECTORY_VARIABLE)
-        if inside:
-            return Path(inside)
-        name = os.environ.get(NAME_VARIABLE) or "default"
-    if isinstance(name, os.PathLike) or (isinstance(name, str) and os.sep in name):
-        return Path(os.path.expanduser(name))
-    if not isinstance(name, str):
-        raise InvalidInput(f"the name of a cluster must be a string or a path, not {name!r}")
-    return cluster_directory(name)
 
 
 @cache  # `client.jobs` is evaluated for each enqueue, and an import statement is slow even when the module is loaded

@@ -40,6 +40,8 @@ from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
+DIRECTORY_VARIABLE: Final = "ZCLUSTER_DIRECTORY"
+NAME_VARIABLE: Final = "ZCLUSTER_NAME"
 SOCKETS_VARIABLE: Final = "ZCLUSTER_SOCKETS"
 """Names the directory below which sockets lie."""
 _INNER_SOCKETS: Final = "run/sockets"
@@ -429,6 +431,20 @@ def command(directory: Path, called: str | None = None) -> str:
 
 def cluster_directory(name: str) -> Path:
     return home() / check_name(name)
+
+
+def find_directory(name: str | os.PathLike[str] | None) -> Path:
+    """Return the directory of a cluster given by name, by path or by the environment; see `connect`."""
+    if name is None:
+        inside = os.environ.get(DIRECTORY_VARIABLE)
+        if inside:
+            return Path(inside)
+        name = os.environ.get(NAME_VARIABLE) or "default"
+    if isinstance(name, os.PathLike) or (isinstance(name, str) and os.sep in name):
+        return Path(os.path.expanduser(name))
+    if not isinstance(name, str):
+        raise InvalidInput(f"the name of a cluster must be a string or a path, not {name!r}")
+    return cluster_directory(name)
 
 
 def place_of(directory: Path | str) -> str:

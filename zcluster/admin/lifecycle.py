@@ -28,10 +28,9 @@ from zcluster.admin.directory import (
     remove_unfinished,
 )
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
-from zcluster.admin.operations import Progress, look
+from zcluster.admin.operations import Progress, look, wait_healthy
 from zcluster.admin.settings import change_setting
-from zcluster.api import find_directory
-from zcluster.config import ClusterSpec, load_spec, make_settings
+from zcluster.config import ClusterSpec, find_directory, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
 from zcluster.status.plain import plain
 from zcluster.status.records import FORMAT
@@ -46,7 +45,12 @@ NO_PERMISSION: Final = "no permission"
 
 
 def up(
-    name: str, settings_given: Mapping[str, Any], wait_s: float = 30.0, progress: Progress | None = None
+    name: str,
+    settings_given: Mapping[str, Any],
+    wait_s: float = 30.0,
+    progress: Progress | None = None,
+    *,
+    measured: bool = True,
 ) -> tuple[Cluster, dict[str, Any]]:
     """Start a cluster, or find it running; return when it is ready.
 
@@ -55,6 +59,7 @@ def up(
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
             values of `directory.CHANGEABLE`, and a running one those of the gateway.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
+        measured: report the processor time and memory of each process, which takes a slow import.
 
     Returns:
         The cluster, and what `up --json` prints. Nodes that were killed, stopped or paused run again.
@@ -96,8 +101,8 @@ def up(
         cluster = Cluster(directory)
         changed = _bring_back(cluster) if found and not guests.is_guest(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
-        return up(name, settings_given, wait_s, progress)
-    status = cluster.wait_healthy(wait_s, progress, check_data=False)
+        return up(name, settings_given, wait_s, progress, measured=measured)
+    status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
     for setting in gateway_changes:
         change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):

@@ -130,10 +130,10 @@ def _read_store(spec: ClusterSpec, leader: str, supervisor: SupervisorReply) -> 
 class Steps:
     """Reports each step towards readiness once, as it is reached."""
 
-    def __init__(self, spec: ClusterSpec, progress: Progress | None) -> None:
+    def __init__(self, spec: ClusterSpec, progress: Progress | None, began: float | None = None) -> None:
         self._spec = spec
         self._progress = progress or (lambda event, facts: None)
-        self._last = time.monotonic()
+        self._last = began or time.monotonic()
         self._todo = ["nodes", "leader", "workers"]
 
     def advance(self, connections: Connections) -> bool:
@@ -226,6 +226,7 @@ def wait_healthy(
     measured: bool = True,
     heard: bool = False,
     check_data: bool = False,
+    began: float | None = None,
 ) -> Status | None:
     """Wait until the cluster is healthy and return its status, for `Cluster.wait_healthy`.
 
@@ -233,11 +234,12 @@ def wait_healthy(
         measured: include the age, processor time and memory of each process in the status.
         heard: return None as soon as the processes have announced that they are ready, without asking for a status.
         check_data: also wait while data is lost or refused, although all processes run.
+        began: the monotonic time from which `progress` counts its first step. The default is now.
     """
     spec = access.spec
     give_up = time.monotonic() + timeout
     look_at = time.monotonic() + LOOK_HEALTHY_S
-    steps = Steps(spec, progress)
+    steps = Steps(spec, progress, began)
     with listening(spec, [node.name for node in spec.nodes], router=True) as connections:
         while True:
             connections.pump(max(0.0, min(give_up, look_at) - time.monotonic()))

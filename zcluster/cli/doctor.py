@@ -190,8 +190,7 @@ def _new_settings() -> tuple[Settings, list[str]]:
 
 def check_cluster(name: str) -> Finding:
     """Whether `up` can use the directory of the chosen cluster. Only reads."""
-    from zcluster.api import find_directory
-    from zcluster.config import load_spec
+    from zcluster.config import find_directory, load_spec
     from zcluster.errors import Error, NotRunning
 
     try:

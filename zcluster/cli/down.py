@@ -27,7 +27,7 @@ from zcluster.cli.shared.arguments import DURATION
 def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float) -> None:
     """Stop a cluster and keep its data. It is not an error if the cluster is not running."""
     from zcluster.admin import lifecycle
-    from zcluster.api import find_directory
+    from zcluster.config import find_directory
     from zcluster.errors import Error, InvalidInput
 
     if every and app.cluster_given is not None:

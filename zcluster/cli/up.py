@@ -105,7 +105,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         return _start(app, given, unused, wait_s, foreground)
 
     if foreground:
-        from zcluster.api import find_directory
+        from zcluster.config import find_directory
         from zcluster.system.guests import require_owner
 
         require_owner(find_directory(app.name).absolute(), "run it in the foreground")
@@ -125,7 +125,7 @@ def _start(app: App, given: dict[str, Any], unused: list[str], wait_s: float, fo
     app.transient(f'   starting cluster "{app.name}" …')
     from zcluster.admin import lifecycle
 
-    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app))
+    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json)
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
     if not report["already_running"]:
@@ -170,7 +170,7 @@ def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> tupl
 
     A new cluster gets all settings, and an existing one only the explicit ones.
     """
-    from zcluster.api import find_directory
+    from zcluster.config import find_directory
 
     found = gather({name: flags[name] for name in SETTING_FLAGS}, config_file=config_file)
     warn_of_misspelt_variables(app)

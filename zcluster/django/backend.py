@@ -17,7 +17,8 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
 from django.utils.module_loading import import_string
 
-from zcluster.api import DIRECTORY_VARIABLE, NAME_VARIABLE, Client, connect
+from zcluster.api import Client, connect
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.django.results import as_json, job_name, metadata_of, new_result, result_of, time_of, update
 from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
 from zcluster.jobs.children import ChildCall

@@ -49,7 +49,8 @@ from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 
 ROUTER: Final = "router"
-STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS, GATEWAY)
+STARTED_FIRST: Final = ("replica", "worker", ROUTER, JOBS, GATEWAY)
+"""A forked router comes after the workers, because it then inherits the modules that it has in common with them."""
 SUPERVISOR_YOUNG_S: Final = 10
 GONE: Final = "removed"
 """Why a node is meant to be down while it is dropped."""

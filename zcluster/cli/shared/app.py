@@ -123,7 +123,7 @@ class App:
             InvalidInput: The name is invalid, or the cluster's cluster.json is damaged.
         """
         from zcluster.admin.cluster import Cluster
-        from zcluster.api import find_directory
+        from zcluster.config import find_directory
 
         return Cluster(find_directory(self.cluster_given))
 

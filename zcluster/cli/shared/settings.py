@@ -22,7 +22,7 @@ import msgspec
 
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.arguments import parse_size
-from zcluster.config import Settings, decode_text, load_spec, make_settings, user_directory
+from zcluster.config import Settings, decode_text, find_directory, load_spec, make_settings, user_directory
 from zcluster.errors import Error, InvalidInput
 from zcluster.system.inputs import read_limited
 from zcluster.system.setting_changes import NEVER
@@ -244,8 +244,6 @@ def warn_of_misspelt_variables(app: App) -> None:
 
 def cluster_settings(app: App) -> dict[str, Any]:
     """Return the settings of the chosen cluster, or none if it does not exist or cannot be read."""
-    from zcluster.api import find_directory
-
     try:
         return msgspec.structs.asdict(load_spec(find_directory(app.name)).settings)
     except (Error, OSError):

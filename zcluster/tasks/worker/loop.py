@@ -63,6 +63,8 @@ SHUTDOWN_NS: Final = 1_000 * MS
 """Time for the last acknowledgement and for the runners to exit."""
 GRACEFUL_SHUTDOWN_NS: Final = 10_000 * MS
 """The same after FINISH: long enough that a restart of the router does not lose the last result."""
+ROUTER_RECONNECT_MS_MAX: Final = 10
+"""No back-off: a missing router is about to start, and the cluster's start waits for this connection."""
 
 MakeActors = Callable[[ClusterSpec, str, Runners, OutputRelay, Outbox, Reactor, Callable[[Frames], None]], WorkerActors]
 
@@ -109,6 +111,7 @@ class Worker:
             security=Security.load(spec),
             message_bytes_max=p.MESSAGE_BYTES_MAX,
             probe=True,
+            reconnect_ms_max=ROUTER_RECONNECT_MS_MAX,
         )
         self._reactor.watch(cast(int, self._socket.get(zmq.FD)), self._receive)
         self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
