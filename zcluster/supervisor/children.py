@@ -49,8 +49,7 @@ from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 
 ROUTER: Final = "router"
-STARTED_FIRST: Final = ("replica", "worker", ROUTER, JOBS, GATEWAY)
-"""A forked router comes after the workers, because it then inherits the modules that it has in common with them."""
+STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS, GATEWAY)
 SUPERVISOR_YOUNG_S: Final = 10
 GONE: Final = "removed"
 """Why a node is meant to be down while it is dropped."""
@@ -511,8 +510,11 @@ class Fleet:
             on_start: called right after each start, because a forked child is running before the next one starts.
         """
         self._look_for_room(now)
+        children = list(self.children.values())
+        if forker is not None:  # a router that comes last inherits the modules that it has in common with the workers
+            children.sort(key=lambda child: child.kind == ROUTER)
         started = []
-        for child in self.children.values():
+        for child in children:
             if child.process is None and self.wanted(child) and (child.restart_at or 0) <= now:
                 child.restarts += child.exit_ms is not None
                 try:
