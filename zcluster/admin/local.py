@@ -159,6 +159,9 @@ class LocalCluster(Cluster):
 
     def close(self) -> None:
         """Stop all processes and, without `data_dir`, remove all files. Idempotent; does nothing in a forked child."""
+        self._close(STOP_S)
+
+    def _close(self, timeout: float) -> None:
         if os.getpid() != self._creator_pid or self._closed:
             return
         with self._closing:
@@ -171,7 +174,7 @@ class LocalCluster(Cluster):
                 guardian.stop()
             ended = False
             try:
-                ended = self.control.down(0 if self.spec.ephemeral else STOP_S)
+                ended = self.control.down(0 if self.spec.ephemeral else timeout)
             except (Error, OSError):
                 pass  # `force_cleanup` sends no requests
             if not ended:
@@ -183,9 +186,14 @@ class LocalCluster(Cluster):
         return self._closed
 
     def down(self, timeout: float = 10.0, *, purge: bool = False) -> bool:
-        """Close the cluster, and return whether it was open. `purge` also removes its data; `timeout` is ignored."""
+        """Close the cluster, and return whether it was open.
+
+        Args:
+            timeout: seconds for a clean stop; then SIGKILL. Without `data_dir`, the processes are killed at once.
+            purge: also remove its data.
+        """
         ran = not self._closed
-        self.close()
+        self._close(timeout)
         if purge and os.getpid() == self._creator_pid:
             run_files.remove_cluster(self.directory)
         return ran

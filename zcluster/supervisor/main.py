@@ -24,6 +24,7 @@ import gc
 if __name__ == "__main__":
     gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
 
+import math
 import os
 import signal
 import sys
@@ -356,6 +357,7 @@ class Supervisor:
 # -- what each request does -------------------------------------------------------------------------------------------
 DEADLY: Final = frozenset({"SIGKILL", "SIGTERM", "SIGINT", "SIGQUIT", "SIGABRT"})
 WHILE_CLOSING: Final = frozenset({"ping", "status", "down"})
+TIMEOUT_S_MAX: Final = 1e9
 
 
 class RequestHandlers:
@@ -391,6 +393,8 @@ class RequestHandlers:
                 )
             if self.fleet.closing and verb not in WHILE_CLOSING:
                 raise Conflict(f"cluster {self.fleet.spec.name!r} is shutting down; try again when it has stopped")
+            if arguments.get("timeout_s") is not None:
+                arguments["timeout_s"] = _bounded_timeout(arguments["timeout_s"])
             handler(self, client, **arguments)
         except (Error, TypeError, msgspec.ValidationError) as error:
             self.requests.refuse(client, error)
@@ -443,6 +447,8 @@ class RequestHandlers:
         After a signal in DEADLY, a killed node is kept down, and the reply waits until the processes have exited. Any
         other signal is answered at once.
         """
+        if signal_name not in system.signal_names():
+            raise InvalidInput(f"unknown signal {signal_name!r}; examples: SIGKILL, SIGTERM, SIGHUP")
         children = [c for c in self.fleet.resolve(targets) if pid is None or (c.process and c.process.pid == pid)]
         number = signal.Signals[signal_name]
         killed = [c.process for c in children if c.process is not None]
@@ -641,6 +647,17 @@ class RequestHandlers:
         "undeploy": undeploy,
         "down": down,
     }
+
+
+def _bounded_timeout(seconds: float) -> float:
+    """Return a request's time limit as a finite number, from which a deadline can be computed.
+
+    Raises:
+        InvalidInput: The time limit is NaN.
+    """
+    if math.isnan(seconds):
+        raise InvalidInput("the timeout must be a number of seconds, not nan")
+    return max(-TIMEOUT_S_MAX, min(seconds, TIMEOUT_S_MAX))
 
 
 def _why_missing(children: list[Child]) -> Callable[[], str]:

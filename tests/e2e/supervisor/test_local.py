@@ -227,3 +227,9 @@ def test_sweep_without_owner_and_supervisor(home: Path) -> None:
     assert len(started_below(home)) == 6
     assert subprocess.run(sweep, check=False).returncode == 0
     assert_nothing_left(home)
+
+
+def test_down_gives_a_kept_cluster_its_timeout(home: Path, tmp_path: Path) -> None:
+    cluster = LocalCluster(nodes=1, workers=0, data_dir=tmp_path / "kept")
+    assert cluster.down(timeout=0)
+    assert [event["reason"] for event in cluster.events() if event["event"] == "died"] == ["SIGKILL", "SIGKILL"]
