@@ -102,6 +102,7 @@ def sim(
             "elections": report.elections,
             "membership_changes": report.changes,
             "restores": report.restores,
+            "cached_hits": report.cached_hits,
             "violations": [
                 {"seed": found.seed, "property": found.property, "detail": found.detail} for found in report.violations
             ],
@@ -165,6 +166,7 @@ def _show_outcome(app: App, report: Report) -> None:
     app.show(
         f"{report.seeds:,} seeds · {report.events:,} events · {report.elections:,} elections · {report.changes:,} "
         f"membership changes · {report.restores:,} restores · {report.operations:,} operations · "
+        f"{report.cached_hits:,} cached hits · "
         f"{seconds_text(report.simulated_seconds)} simulated in {seconds_text(wall)}"
     )
     app.show(

@@ -50,6 +50,7 @@ class Report(msgspec.Struct, kw_only=True):
     elections: int = 0
     changes: int = 0
     restores: int = 0
+    cached_hits: int = 0
     violations: list[FailedSeed] = []
     trace_hash: str = ""
 
@@ -82,6 +83,7 @@ def run_many(
         report.elections += outcome.elections
         report.changes += outcome.changes
         report.restores += outcome.restores
+        report.cached_hits += outcome.cached_hits
         report.wall_seconds = time.monotonic() - started
         if outcome.property:
             report.violations.append(FailedSeed(outcome.seed, outcome.property, outcome.detail))

@@ -31,6 +31,7 @@ from zcluster.sim.checkers.files import untidy_files
 from zcluster.sim.checkers.promises import Call, Promises, Record
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.custom_machine import CustomModel, CustomPromises, CustomWork, Workload
+from zcluster.sim.workloads.cached_reads import CachedReader
 from zcluster.sim.workloads.clients import CALM, KeyValueWork, Load, SimulatedClient, Work, draw_load
 from zcluster.sim.workloads.locks import CONTENDERS_MAX, Contender, check_tokens
 from zcluster.sim.workloads.streams import StreamReader, StreamWork
@@ -49,6 +50,7 @@ from zcluster.sim.world.faults import (
     draw_file_damage,
     draw_restores,
     draw_schedule,
+    draw_table_faults,
 )
 from zcluster.sim.world.generation import (
     Generation,
@@ -78,6 +80,8 @@ RESTORED_SHARE: Final = 0.25
 """Of the worlds with all kinds of faults, those in which clusters are restored."""
 STREAMS_SHARE: Final = 0.6
 """Of the worlds that use the features after cluster version 1, those that use streams."""
+CACHED_SHARE: Final = 0.7
+"""Of the same worlds, those in which clients make cached reads."""
 FILES_WITHIN: Final[Nanoseconds] = 30_000 * MS
 
 HistoryCheck = Callable[[list[Record]], str | None]
@@ -97,6 +101,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
         later: Whether clients use features after cluster version 1 (leases, watches, transactions). None draws it.
         streams: Whether clients also use streams, and little of the log stays in memory. True implies `later`. None
             draws it, unless `later` is given.
+        cached: Whether clients also make cached reads. True implies `later`. None draws it, unless `later` or `streams`
+            is given.
     """
 
     seed: int
@@ -112,6 +118,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     check_history: HistoryCheck | None = None
     later: bool | None = None
     streams: bool | None = None
+    cached: bool | None = None
 
     @property
     def engine(self) -> str:
@@ -134,6 +141,7 @@ class Outcome(msgspec.Struct, kw_only=True):
     entries: int = 0
     changes: int = 0
     restores: int = 0
+    cached_hits: int = 0
 
 
 class Run:
@@ -158,6 +166,7 @@ class Run:
         if self.uses_streams:
             settings = draw_stream_limits(settings, self.world.random("stream limits"))
             self.plan = draw_memory(self.plan, self.world.random("memory"))
+        self.plan = msgspec.structs.replace(self.plan, cached_reads=self._uses_cached_reads())
         spec = spec_of(f"simulated-{case.seed}", replicas, settings)
         if NETWORK in case.groups and not case.calm:
             self.plan = msgspec.structs.replace(self.plan, latency=draw.choice(LATENCIES))
@@ -174,6 +183,7 @@ class Run:
         self._by_name = {client.identity: client for client in self.clients}
         self.tenants = self._make_tenants()
         self.readers = self._make_readers()
+        self.cached_readers: list[CachedReader] = []  # of all generations
         self._connect()
         self.span = case.span or draw.choice((3, 6, 10, 20)) * 1000 * MS
         self.archive, self.restores = self._make_restores()
@@ -198,7 +208,9 @@ class Run:
         if case.calm:
             timeout = 600 * MS
             durability = "fsync"
-        drifts = not case.calm and CLOCK in case.groups and draw.random() < 0.15 and not case.streams
+        drifts = not case.calm and CLOCK in case.groups and draw.random() < 0.15
+        if case.streams or case.cached:
+            drifts = False
         self.changes = self._members_change(draw)
         if self.changes:
             durability = "fsync"
@@ -219,7 +231,7 @@ class Run:
         drawn = draw.random() < 0.5  # drawn in every case, so that the following draws do not depend on the case
         if case.workload is not None or case.calm or self.plan.drifts:
             return False
-        if case.streams:
+        if case.streams or case.cached:
             return True
         if case.later is not None:
             return case.later
@@ -234,6 +246,16 @@ class Run:
         if case.later is not None or case.new_machine is not finely_sliced_machine:
             return False
         return self.world.random("streams").random() < STREAMS_SHARE
+
+    def _uses_cached_reads(self) -> bool:
+        case = self.case
+        if not self.uses_later:
+            return False
+        if case.cached is not None:
+            return case.cached
+        if case.later is not None or case.streams is not None or case.new_machine is not finely_sliced_machine:
+            return False
+        return self.world.random("cached reads").random() < CACHED_SHARE
 
     def _draw_load(self, draw: Random) -> Load:
         load = draw_load(draw, drifts=self.plan.drifts)
@@ -260,6 +282,8 @@ class Run:
         # With weak durability a file may have no other copy, and where members change every disk is needed some day.
         if self.uses_streams and DISK in case.groups and not plan.weak and not self.changes:
             schedule += draw_file_damage(self.world.random("file damage"), self.span)
+        if plan.cached_reads and DISK in case.groups:
+            schedule += draw_table_faults(self.world.random("table faults"), self.span)
         return [fault for i, fault in enumerate(schedule) if case.only is None or i in case.only]
 
     def _members_change(self, draw: Random) -> bool:
@@ -415,11 +439,20 @@ class Run:
             tenant.begin()
         for reader in self.readers:
             reader.begin()
+        if self.plan.cached_reads:
+            self._begin_cached_reads()
         if self.uses_later:  # else it is left to chance whether all nodes are ever upgraded
             cluster = self.cluster
             upgraded_at = cluster.options.upgraded_at
             for number, replica in enumerate(cluster.nodes, 1):
                 self.world.at(upgraded_at + number * 3 * self.plan.election_timeout, cluster.upgrade, replica)
+
+    def _begin_cached_reads(self) -> None:
+        assert isinstance(self.promises, Promises)
+        for client in self.clients:
+            reader = CachedReader(self.world, client, self.promises, self.cluster.table_file, self.load)
+            self.cached_readers.append(reader)
+            reader.begin()
 
     def _do(self, fault: Fault) -> None:
         if fault.kind not in RESTORES:
@@ -558,6 +591,7 @@ class Run:
             entries=self.checkers.highest,
             changes=sum(found.configurations.changes for found in checkers),
             restores=len(self.former),
+            cached_hits=sum(reader.hits for reader in self.cached_readers),
         )
 
 

@@ -107,11 +107,11 @@ class AppliedLog:
         entries: the applied entries, by index.
         highest: the index of the last one.
         model: the model after executing all of them.
-        on_first: called when an entry is applied for the first time on any replica.
+        on_first: functions that are called when an entry is applied for the first time on any replica.
     """
 
     def __init__(self, new_model: Callable[[], FrameModel]) -> None:
-        self.on_first: Callable[[Index], None] = _nothing
+        self.on_first: list[Callable[[Index], None]] = []
         self.begin: Index = 0
         self.highest: Index = 0
         self.entries: dict[Index, Applied] = {}
@@ -158,7 +158,8 @@ class AppliedLog:
                 raise Violation("state-machine safety", f"{replica} applies {index}, which held no frames elsewhere")
             known = Applied(self.highest, time_ms, frames, results, version)
             self._replay(index, known)
-            self.on_first(index)
+            for notify in self.on_first:
+                notify(index)
         elif known.results != results or known.frames != frames or known.log_time_ms != time_ms:
             what = "answers" if known.frames == frames else "frames"
             raise Violation("state-machine safety", f"{replica} has other {what} at {index} than those before it")
@@ -270,10 +271,6 @@ class WatchedMachine:
         self._log.applied(self._replica, index, log_time_ms, frames, results, self.inner, self.last, self._version)
         self.last = index
         return results
-
-
-def _nothing(index: Index) -> None:
-    """Ignore an event."""
 
 
 # -- the models -------------------------------------------------------------------------------------------------------

@@ -8,7 +8,8 @@ have taken effect at an index after everything that had returned before it was c
     refused write          ("certainly not applied") is nowhere in the log
     pipeline               is one frame of the log: its operations in order, nothing between them, each with its own
                            result or error; but not atomic: an error in it keeps none of the others from being applied
-    linearizable, lease    the value stood at an index >= all that had returned before the call
+    linearizable, lease    the value stood at an index >= all that had returned before the call; a cached read counts
+                           as a linearizable one
     bounded(ms)            ... all that had returned `ms` before the call
     eventual               the value stood at some time; a node that has just joined may know of nothing yet
     several reads at once  (a pipeline that only reads, a page of a listing) all stood at one such index

@@ -68,6 +68,7 @@ class SimulatedClient:
     Attributes:
         busy: The number of calls in flight.
         stopped: Whether the callers have stopped drawing new calls.
+        on_answer: Called with each call that has ended, after the judge has checked it.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class SimulatedClient:
         self.identity = b"c%d" % number
         self.busy = 0
         self.stopped = False
+        self.on_answer: Callable[[Call], None] | None = None
         self.work = work
         self._world = world
         self._network = network
@@ -133,7 +135,7 @@ class SimulatedClient:
         """
         deadline = self._world.now + self._draw_timeout(patient)
         level, bound_ms = self._draw_consistency(ask, patient, like)
-        caller_id = self._number * CALLERS_MAX + caller
+        caller_id = self.caller_id(caller)
         if ask.program:
             call = self._judge.called_all(caller_id, ask.ops, level)
         else:
@@ -150,6 +152,10 @@ class SimulatedClient:
             self.session.write(ask.ops[0], pending, deadline, OP_BYTES)
         self.pump()
         return call
+
+    def caller_id(self, caller: int) -> int:
+        """Return the number that one of this client's callers has in the history."""
+        return self._number * CALLERS_MAX + caller
 
     def _draw_timeout(self, patient: bool) -> Nanoseconds:
         shortest, longest = self._load.timeout
@@ -179,6 +185,8 @@ class SimulatedClient:
         """Have the judge check a call's result or error, and schedule the caller's next call."""
         self.busy -= 1
         self._judge.returned(pending.call, value)
+        if self.on_answer is not None:
+            self.on_answer(pending.call)
         if pending.then is not None:
             pending.then(value)
             return

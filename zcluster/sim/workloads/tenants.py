@@ -348,7 +348,7 @@ class Terms:
         self._holders = holders
         self._begun = world.now
         self._starts = starts
-        log.on_first = self._applied
+        log.on_first.append(self._applied)
 
     def _applied(self, index: Index) -> None:
         """Note when ttls began, and check expiries and holders. Called when the first replica applies an entry."""

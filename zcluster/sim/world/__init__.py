@@ -9,6 +9,7 @@ The modules of this package are the things in a world:
 
     network, disk   links and disks that fail as real ones do
     process         a node's process, and the loop that drives its replica
+    change_table    the shared memory on which cached reads rely
     cluster         all nodes of a cluster
     operator        changes the members of a cluster
     faults          draws the schedule of faults, and injects them

@@ -17,6 +17,7 @@ import msgspec
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Identity, Nanoseconds, ReplicaId
+from zcluster.cached_reads.table import COLUMNS, SINCE_VERSION
 from zcluster.config import FORMAT, Settings
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
@@ -26,6 +27,7 @@ from zcluster.sim.checkers.applied import WatchedMachine
 from zcluster.sim.checkers.files import check_started
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.change_table import SimulatedTableWriter, TableFile
 from zcluster.sim.world.disk import Crashed, SimulatedDisk
 from zcluster.sim.world.network import CLIENTS, Network
 from zcluster.sim.world.process import Life, Loop, Node, Options, core_of
@@ -41,6 +43,7 @@ class Cluster:
     Attributes:
         on_up, on_down: called at every start and exit of a process.
         loop: the code that runs in the processes.
+        table_file: the file of the change table.
     """
 
     def __init__(self, world: World, network: Network, checkers: Checkers, options: Options) -> None:
@@ -48,6 +51,7 @@ class Cluster:
         self.spec = options.spec
         self.nodes: dict[ReplicaId, Node] = {}
         self.boot = 1
+        self.table_file = TableFile()
         self.on_up: Callable[[ReplicaId], None] = _nothing
         self.on_down: Callable[[ReplicaId], None] = _nothing
         self._world = world
@@ -166,6 +170,9 @@ class Cluster:
         self._vary_limits(replica, f"limits of {node.id}.{incarnation}")
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched
+        if options.cached_reads and replica.applied.knows >= SINCE_VERSION:
+            life.table_writer = SimulatedTableWriter(self.table_file, self._free_column())
+            replica.publish_to(life.table_writer.column)
         self.loop.add_files(life)
         life.incoming = transfer.Incoming(
             disk,
@@ -175,6 +182,11 @@ class Cluster:
             life.files,
         )
         return life
+
+    def _free_column(self) -> int | None:
+        """Return a column of the change table that no running process writes, or None if there is none."""
+        taken = [life.table_writer.column_number for life in self.lives() if life.table_writer is not None]
+        return next((number for number in range(COLUMNS) if number not in taken), None)
 
     def _vary_limits(self, replica: Replica, label: str) -> None:
         """In a world with few leases, let each process want other limits, as if they were changed all the time."""
@@ -272,6 +284,7 @@ class Cluster:
         self._network.forget()
         for replica in self.nodes:
             self.crash(replica, keep)
+        self.table_file.delete()
         self.boot += 1
 
     def change(self, replica: ReplicaId, request: int, body: bytes) -> None:

@@ -84,6 +84,9 @@ DAMAGE: Final = ("flip_log", "flip_checkpoint", "misread", "lost_write", "wipe")
 FILE_DAMAGE: Final = ("flip_file", "lose_file", "lose_all_files")
 """Done to the stream segments of the same minority; they are drawn by `draw_file_damage`."""
 
+TABLE_FAULTS: Final = ("delete_table", "withhold_table")
+"""Done to the file of the change table; they are drawn by `draw_table_faults`."""
+
 
 class Fault(msgspec.Struct, frozen=True):
     """One fault of a schedule.
@@ -177,6 +180,14 @@ def draw_file_damage(draw: Random, span: Nanoseconds) -> list[Fault]:
     ]
 
 
+def draw_table_faults(draw: Random, span: Nanoseconds) -> list[Fault]:
+    """Draw the faults that delete the change table, or also prevent a new one for a while."""
+    return [
+        Fault(draw.randrange(span), draw.choice(TABLE_FAULTS), draw.randrange(1000 * MS), draw.getrandbits(32))
+        for _ in range(draw.choice((0, 1, 4)))
+    ]
+
+
 # -- how they are done ------------------------------------------------------------------------------------------------
 
 
@@ -229,6 +240,7 @@ class Faults:
         self._healed = True
         self._operator.hurry()
         self._network.heal_all()
+        self._allow_table()
         for node in self._cluster.nodes.values():
             node.disk.recover_from_faults()
             node.late = node.slow_disk = 0
@@ -508,6 +520,18 @@ class Faults:
         if draw.random() < 0.3:
             self._crash(node, None, fault)
 
+    def _delete_table(self, fault: Fault, draw: Random) -> None:
+        self._cluster.table_file.delete()
+
+    def _withhold_table(self, fault: Fault, draw: Random) -> None:
+        """Delete the change table, and let no replica create another until the fault's span is over."""
+        self._cluster.table_file.delete()
+        self._cluster.table_file.can_be_created = False
+        self._later(fault.span, self._allow_table)
+
+    def _allow_table(self) -> None:
+        self._cluster.table_file.can_be_created = True
+
     def _misread(self, fault: Fault, draw: Random) -> None:
         """Make one read at the next start return the bytes of another place."""
         node = self._fragile_node(draw)
@@ -633,6 +657,8 @@ INJECTORS: Final[dict[str, Callable[[Faults, Fault, Random], None]]] = {
     "flip_file": Faults._flip_file,
     "lose_file": Faults._lose_file,
     "lose_all_files": Faults._lose_all_files,
+    "delete_table": Faults._delete_table,
+    "withhold_table": Faults._withhold_table,
     "wall_jump": Faults._wall_jump,
     "late_timers": Faults._late_timers,
     "deaf_leader": Faults._deaf_leader,

@@ -44,6 +44,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         drifts: the nodes' clocks drift apart.
         memory_bytes_max, catch_up_bytes_max: see `CoreSettings`.
         unwritten_bytes_max: see `node.files.effects`.
+        cached_reads: clients make cached reads.
     """
 
     election_timeout: Nanoseconds
@@ -55,6 +56,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes_max: int = AMPLE_BYTES
     catch_up_bytes_max: int = 0
     unwritten_bytes_max: int = AMPLE_BYTES
+    cached_reads: bool = False
 
     @property
     def weak(self) -> bool:
@@ -167,6 +169,7 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
         upgraded_at=START + draw.choice((0, 0, draw.randrange(10_000) * MS)),
         old_version=plan.old_version,
         unwritten_bytes_max=plan.unwritten_bytes_max,
+        cached_reads=plan.cached_reads,
     )
 
 

@@ -8,7 +8,8 @@
 
 A turn feeds all inputs to the replica in the production order, calls `turn`, and carries out the effects, messages
 first. A node that is busy takes what arrives meanwhile in its next turn. Disk writes, checkpoints and their transfers
-run concurrently with turns. `cluster` starts and ends the processes.
+run concurrently with turns. Where clients make cached reads, a process sometimes stalls after the first half of a turn,
+so that its replies arrive before it does anything else. `cluster` starts and ends the processes.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.replica import Effects, Replica
 from zcluster.sim.checkers.replicas import Checkers
 from zcluster.sim.world import Violation, World
+from zcluster.sim.world.change_table import SimulatedTableWriter
 from zcluster.sim.world.disk import SimulatedDisk
 from zcluster.sim.world.network import Network
 from zcluster.storage.checkpoint import CheckpointWriter, prune
@@ -50,6 +52,9 @@ if TYPE_CHECKING:
 
 AMPLE_BYTES: Final = 16 << 20
 """More than any simulated log has."""
+STALLED_SHARE: Final = 0.1
+"""Of the turns in a world with cached reads, those that stall after their first half."""
+STALL_MAX: Final[Nanoseconds] = 10 * MS
 
 T = TypeVar("T")
 Received = tuple[ReplicaId, int, bytes]
@@ -65,6 +70,7 @@ class Options(msgspec.Struct, kw_only=True):
         drift: by replica, the nanoseconds that its clock gains in a second.
         notices_lost: the share of notices of exits that are lost.
         upgraded_at: processes that start earlier run older code, which knows the cluster versions up to `old_version`.
+        cached_reads: the replicas write the change table.
     """
 
     spec: ClusterSpec
@@ -80,6 +86,7 @@ class Options(msgspec.Struct, kw_only=True):
     notices_lost: float = 0.0
     upgraded_at: Nanoseconds = 0
     old_version: int = 1
+    cached_reads: bool = False
 
 
 class Capture:
@@ -123,6 +130,7 @@ class Life:
         self.sending: dict[ReplicaId, transfer.Outgoing] = {}
         self.incoming: transfer.Incoming | None = None
         self.capture: Capture | None = None
+        self.table_writer: SimulatedTableWriter | None = None
         self.disk_due: Nanoseconds = NEVER
         self.errors = node.disk.errors
         self.turn_pending = False
@@ -260,6 +268,7 @@ class Loop:
         self._options = options
         self.nodes = nodes
         self._random = draw
+        self._stalls = world.random("stalls")
         self.transfers = CheckpointTransfer(world, network, nodes, options, self, draw)
 
     def local_time(self, node: Node) -> Nanoseconds:
@@ -315,11 +324,22 @@ class Loop:
         now = self.local_time(node)
         self._feed(life, replica, now)
         wall_ms = WALL_MS + self._world.now // MS + node.wall_offset_ms
+        if self._options.cached_reads and self._stalls.random() < STALLED_SHARE:
+            self._carry_out(life, replica.begin_turn(now, wall_ms), now)
+            self.checkers.stepped(node.id, core_of(life))
+            self._stall(life)
+            return
         self._carry_out(life, replica.turn(now, wall_ms), now)
         replica.applied.machine.maintain()
         self.checkers.stepped(node.id, core_of(life))
         life.free_at = self._world.now + self._options.service
         self._schedule_wake(life)
+
+    def _stall(self, life: Life) -> None:
+        """Leave the second half of a turn to the next turn, as the server does while its log's sync is slow."""
+        life.free_at = self._world.now + self._options.service + self._stalls.randrange(STALL_MAX)
+        life.turn_pending = True
+        self._world.at(life.free_at, self._late_turn, life)
 
     def _feed(self, life: Life, replica: Replica, now: Nanoseconds) -> None:
         """Feed the inputs to the replica, in the order of `node.server`."""

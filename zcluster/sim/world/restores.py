@@ -369,6 +369,7 @@ class Restores:
         settings = with_fitting_quorum(msgspec.structs.replace(spec.settings, nodes=len(nodes), engine=engine))
         spec = msgspec.structs.replace(spec, cluster_id=cluster_id, settings=settings, nodes=nodes)
         model = model.copy()
+        model.understand(origin.machine.version, origin.index)  # the log's last entry may have begun a version
         lives = [life.model for life in self._promises.lives]
         model.begin_anew(model.sessions.union(*(life.sessions for life in lives)))
         model.elsewhere = set().union(*(life.executed for life in lives)) - model.executed.keys()
