@@ -16,7 +16,8 @@ from zcluster.checker.history import write_history
 from zcluster.cli.check import verdict_lines
 from zcluster.consensus.quorum import ballot_number
 
-BOTH = ("linearizable", "lease")
+STRONG = ("linearizable", "lease", "cached")
+"""The consistencies whose reads must be linearizable."""
 both_engines = pytest.mark.parametrize("default_engine", ["raft", "paxos"], indirect=True)
 """Once with each engine, for tests that name none. All others: $ZCLUSTER_TEST_ENGINE."""
 ANSWERS_MIN = 100

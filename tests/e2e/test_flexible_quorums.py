@@ -11,7 +11,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S
-from tests.e2e.judging import STEADY_MS, assert_linearizable, wait_answers
+from tests.e2e.judging import STEADY_MS, STRONG, assert_linearizable, wait_answers
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.chaos.traffic import Traffic
@@ -42,7 +42,7 @@ def test_two_of_five_write_and_four_of_five_elect(tmp_path: Path) -> None:
     with flexible() as cluster, cluster.connect() as client:
         proposer = cluster.wait_leader()
         others = [node for node in cluster.nodes.values() if node.name != proposer.name]
-        with Traffic(cluster.connect, seed=1, consistency=("linearizable", "lease"), pace_s=PACE_S) as traffic:
+        with Traffic(cluster.connect, seed=1, consistency=STRONG, pace_s=PACE_S) as traffic:
             traffic.wait_progress(10)
             for node in others[:3]:
                 node.kill()

@@ -20,8 +20,8 @@ import pytest
 import zcluster
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.judging import (
-    BOTH,
     STEADY_MS,
+    STRONG,
     assert_linearizable,
     everywhere,
     state,
@@ -57,7 +57,7 @@ def faulty(monkeypatch: pytest.MonkeyPatch) -> Iterator[zcluster.LocalCluster]:
 def test_leaders_stopped_beyond_their_lease_serve_nothing_stale(seed: int, tmp_path: Path) -> None:
     """Clients that know only the stopped leader ask it meanwhile; it finds their reads when it wakes up."""
     with zcluster.LocalCluster(workers=0, **FAST) as cluster:
-        options = {"clients": 4, "seed": seed, "consistency": BOTH, "read_share": 0.6}
+        options = {"clients": 4, "seed": seed, "consistency": STRONG, "read_share": 0.6}
         with Traffic(everywhere(cluster), timeout_s=5.0, pace_s=0.002, **options) as traffic:  # type: ignore[arg-type]
             for _ in range(deep(3)):
                 leader = cluster.wait_leader()
@@ -75,7 +75,7 @@ def test_stopped_followers_stop_writes_only_while_they_are_a_majority(seed: int,
     steady = FAST | {"election_timeout_ms": STEADY_MS}
     with (
         zcluster.LocalCluster(workers=0, **steady) as cluster,
-        Traffic(everywhere(cluster), clients=4, seed=seed, consistency=BOTH, timeout_s=2.0) as traffic,
+        Traffic(everywhere(cluster), clients=4, seed=seed, consistency=STRONG, timeout_s=2.0) as traffic,
     ):
         for _ in range(2):
             leader = cluster.wait_leader()
@@ -116,7 +116,7 @@ def fault(cluster: zcluster.LocalCluster, node: str, kind: str, text: str = "") 
 @pytest.mark.deep
 def test_disks_that_stall_are_slow_and_fail_to_sync(faulty: zcluster.LocalCluster, seed: int, tmp_path: Path) -> None:
     """Each node in turn, whether it leads or not: slow syncs, one that hangs, one that fails."""
-    with Traffic(everywhere(faulty), clients=4, seed=seed, consistency=BOTH, timeout_s=5.0) as traffic:
+    with Traffic(everywhere(faulty), clients=4, seed=seed, consistency=STRONG, timeout_s=5.0) as traffic:
         for name in faulty.nodes:
             with fault(faulty, name, "slow", "30"):
                 traffic.wait_progress(5, callers=ORDINARY)
@@ -133,7 +133,7 @@ def test_disks_that_stall_are_slow_and_fail_to_sync(faulty: zcluster.LocalCluste
 def test_syncs_that_fail_on_two_of_three_lose_nothing(faulty: zcluster.LocalCluster, seed: int, tmp_path: Path) -> None:
     """Without a majority nothing is acknowledged, and nothing refused that may still happen: the leader has written
     what it was asked, and commits it when the others come back, after the callers have given up."""
-    with Traffic(faulty.connect, clients=2, seed=seed, consistency=BOTH, timeout_s=1.0) as traffic:
+    with Traffic(faulty.connect, clients=2, seed=seed, consistency=STRONG, timeout_s=1.0) as traffic:
         traffic.wait_progress(10)
         leader = faulty.wait_leader().name
         one, other = (name for name in faulty.nodes if name != leader)
@@ -151,7 +151,7 @@ def test_syncs_that_fail_on_two_of_three_lose_nothing(faulty: zcluster.LocalClus
 def test_disks_that_are_full_in_the_middle_of_a_write(faulty: zcluster.LocalCluster, seed: int, tmp_path: Path) -> None:
     """Each node in turn runs out of room after some bytes of a write, stops, and goes on when there is room again."""
     choose = random.Random(seed)
-    with Traffic(everywhere(faulty), clients=4, seed=seed, consistency=BOTH, timeout_s=5.0) as traffic:
+    with Traffic(everywhere(faulty), clients=4, seed=seed, consistency=STRONG, timeout_s=5.0) as traffic:
         for name in faulty.nodes:
             with fault(faulty, name, "enospc", str(choose.randrange(400))):
                 assert "space" in str(wait_for(faulty, name, "failed")["failure"])
@@ -201,7 +201,7 @@ def test_a_file_system_that_is_full(
         name = next(n for n in cluster.nodes if n != cluster.wait_leader().name)
         place = cluster.spec.data_directory(name)
         with moved_to_small_disk(cluster, name) if disk == "tmpfs" else nullcontext():
-            with Traffic(cluster.connect, seed=seed, consistency=BOTH, pace_s=PACE_S) as traffic:
+            with Traffic(cluster.connect, seed=seed, consistency=STRONG, pace_s=PACE_S) as traffic:
                 for _ in range(2):
                     with no_room(place) if disk == "tmpfs" else fault(cluster, name, "enospc", "100"):
                         with cluster.connect() as client:
@@ -262,7 +262,7 @@ def test_restarts_of_everything_in_mid_traffic(private_home: Path, tmp_path: Pat
     where = private_home / "kept"
     with (
         zcluster.LocalCluster(workers=0, data_dir=where, **FAST) as cluster,
-        Traffic(cluster.connect, seed=seed, consistency=BOTH, timeout_s=5.0) as traffic,
+        Traffic(cluster.connect, seed=seed, consistency=STRONG, timeout_s=5.0) as traffic,
     ):
         traffic.wait_progress(5)
         cluster.restart()
@@ -282,7 +282,7 @@ def test_restarts_of_everything_in_mid_traffic(private_home: Path, tmp_path: Pat
 def test_a_killed_supervisor_and_a_killed_leader_at_once(seed: int, tmp_path: Path) -> None:
     """Nobody is there to restart the leader at first; the next supervisor finds it missing."""
     with zcluster.LocalCluster(workers=0, **FAST) as cluster:
-        with Traffic(cluster.connect, seed=seed, consistency=BOTH, pace_s=PACE_S) as traffic:
+        with Traffic(cluster.connect, seed=seed, consistency=STRONG, pace_s=PACE_S) as traffic:
             for _ in range(deep(2)):
                 traffic.wait_progress(3)
                 supervisor, leader = cluster.identity("supervisor"), cluster.wait_leader()

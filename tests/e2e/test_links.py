@@ -11,7 +11,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S, SEED
-from tests.e2e.judging import BOTH, assert_linearizable, everywhere, wait_answers, wait_applied, wait_other_leader
+from tests.e2e.judging import STRONG, assert_linearizable, everywhere, wait_answers, wait_applied, wait_other_leader
 from tests.e2e.links import Links
 from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
@@ -66,7 +66,7 @@ def net(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
             checkpoint_bytes=20_000,
             segment_bytes=65_536,
         ) as cluster,
-        Traffic(everywhere(cluster), clients=4, seed=SEED, consistency=BOTH, timeout_s=3.0, pace_s=PACE_S) as traffic,
+        Traffic(everywhere(cluster), clients=4, seed=SEED, consistency=STRONG, timeout_s=3.0, pace_s=PACE_S) as traffic,
     ):
         traffic.wait_progress(5, callers=ORDINARY)
         yield Net(cluster, links, traffic, tmp_path)

@@ -13,7 +13,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S
-from tests.e2e.judging import BOTH, election_number
+from tests.e2e.judging import STRONG, election_number
 from tests.polling import Polling
 from zcluster.base import wire
 from zcluster.base.problems import Fix
@@ -41,7 +41,7 @@ def until(condition: Callable[[], object], what: str) -> None:
 @contextmanager
 def load(cluster: zcluster.LocalCluster) -> Iterator[Traffic]:
     """Callers while the block runs; what they saw must be linearizable."""
-    with Traffic(cluster.connect, clients=6, callers=1, consistency=BOTH, pace_s=2 * PACE_S) as traffic:
+    with Traffic(cluster.connect, clients=6, callers=1, consistency=STRONG, pace_s=2 * PACE_S) as traffic:
         assert traffic.wait_writes(5, WATCHDOG_S)
         yield traffic
     verdict = traffic.verdict()

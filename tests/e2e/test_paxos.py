@@ -9,7 +9,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S, SEED, deep
-from tests.e2e.judging import BOTH, assert_linearizable
+from tests.e2e.judging import STRONG, assert_linearizable
 from zcluster.chaos.traffic import Traffic
 
 
@@ -21,7 +21,7 @@ def square(number: int) -> int:
 def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     with zcluster.LocalCluster(engine="paxos", workers=1, data_dir=directory, checkpoint_bytes=50_000) as cluster:
-        with Traffic(cluster.connect, seed=SEED, consistency=BOTH, prefix="first-", pace_s=PACE_S) as traffic:
+        with Traffic(cluster.connect, seed=SEED, consistency=STRONG, prefix="first-", pace_s=PACE_S) as traffic:
             for _ in range(deep(2)):
                 proposer = cluster.wait_leader()
                 proposer.kill()

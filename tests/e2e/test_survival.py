@@ -9,7 +9,7 @@ import pytest
 
 import zcluster
 from tests.depth import PACE_S, SEED, deep
-from tests.e2e.judging import BOTH, assert_linearizable, both_engines
+from tests.e2e.judging import STRONG, assert_linearizable, both_engines
 from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 
@@ -36,7 +36,7 @@ def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
     choose = random.Random(SEED)
     with zcluster.LocalCluster(workers=0, checkpoint_bytes=100_000, **QUICK) as cluster:
         callers = {"clients": 4, "callers": 2, "keys": 4, "timeout_s": 30.0, "pace_s": PACE_S / 2}
-        with Traffic(cluster.connect, seed=SEED, consistency=BOTH, **callers) as traffic:  # type: ignore[arg-type]
+        with Traffic(cluster.connect, seed=SEED, consistency=STRONG, **callers) as traffic:  # type: ignore[arg-type]
             for cycle in range(CYCLES):
                 victim = "all" if cycle % 10 == 5 else choose.choices(["leader", "follower"], [2, 1])[0]
                 leader = cluster.wait_leader()

@@ -156,7 +156,7 @@ def run_chaos(
 class Chaos:
     """The faults of one run; see `run_chaos`."""
 
-    reads: Sequence[Strong] = ("linearizable", "lease")
+    reads: Sequence[Strong] = ("linearizable", "lease", "cached")
     """The read consistencies that callers use. Only the test that provokes a bad verdict changes this."""
 
     def __init__(

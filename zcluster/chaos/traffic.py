@@ -47,7 +47,7 @@ class Traffic:
         keys: the number of keys, shared by all callers. They must not exist at the start; `prefix` separates them from
             the cluster's other keys. The history names them without the prefix.
         seed: the seed of all callers' choices.
-        consistency: the read consistencies to draw from for each read: "linearizable", "lease".
+        consistency: the read consistencies to draw from for each read: "linearizable", "lease", "cached".
         read_share: the fraction of operations that are reads; None: as in SHARES.
         pace_s: the mean time between a caller's operations; slow responses lengthen it.
         timeout_s: the time limit of each operation.

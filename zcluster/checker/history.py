@@ -608,7 +608,7 @@ class RecordedStore:
             answer.revision = _revision(self._store.put(self._prefix + key, value, timeout=timeout))
 
     def get(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> bytes | None:
-        """Read a key. `consistency` is "linearizable" or "lease"; weaker reads would fail the check."""
+        """Read a key. `consistency` is "linearizable", "lease" or "cached"; weaker reads would fail the check."""
         with self._recorded("get", key) as answer:
             result = self._store.get(self._prefix + key, consistency=consistency, timeout=timeout)
             answer.output = _text(result)

@@ -22,7 +22,7 @@ import pytest
 
 import zcluster
 from tests.depth import SEED, deep
-from tests.e2e.judging import BOTH, assert_linearizable
+from tests.e2e.judging import STRONG, assert_linearizable
 from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.test_scale import assert_settled
 from zcluster.admin.cluster import Cluster
@@ -151,7 +151,7 @@ def test_random_changes_with_kills(engine: str, tmp_path: Path) -> None:
     with zcluster.LocalCluster(engine=engine, workers=0, checkpoint_bytes=100_000) as cluster:
         for first in range(0, CHANGES, PIECE):
             traffic = Traffic(
-                cluster.connect, seed=SEED, consistency=BOTH, prefix=f"{first}-", pace_s=0.04, timeout_s=WATCHDOG_S
+                cluster.connect, seed=SEED, consistency=STRONG, prefix=f"{first}-", pace_s=0.04, timeout_s=WATCHDOG_S
             )
             with traffic:
                 for number in range(first, min(first + PIECE, CHANGES)):

@@ -12,7 +12,7 @@ import pytest
 
 import zcluster
 from tests.depth import DEPTH
-from tests.e2e.judging import BOTH, assert_linearizable, both_engines, wait_answers
+from tests.e2e.judging import STRONG, assert_linearizable, both_engines, wait_answers
 from tests.e2e.links import Links
 from tests.e2e.running import home_of
 from tests.e2e.supervisor.conftest import kill_supervisor
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.deep(keep=["paxos"])
 def test_scale_one_to_nine_and_back(tmp_path: Path) -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
-        with Traffic(cluster.connect, consistency=BOTH, pace_s=0.05, timeout_s=60.0) as traffic:
+        with Traffic(cluster.connect, consistency=STRONG, pace_s=0.05, timeout_s=60.0) as traffic:
             for count in (2, 1, 9, 4, 1, 3) if DEPTH > 1 else (9, 1):
                 cluster.scale(count)
                 assert_settled(cluster, count)

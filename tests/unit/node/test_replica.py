@@ -19,6 +19,7 @@ from zcluster.base.types import (
     SnapshotMeta,
     WriteBatch,
 )
+from zcluster.cached_reads.table import ROW_BYTES, TABLE_BYTES, Column, highest_revision, row_of
 from zcluster.consensus.api import (
     AppendReply,
     AppendRequest,
@@ -448,6 +449,20 @@ def test_installed_checkpoint_replaces_state() -> None:
     core.commit(b"next", time_ms=1)
     effects(replica)
     assert fresh.applied == [(11, 5_000, [b"next"])]
+
+
+def test_installed_checkpoint_is_published() -> None:
+    replica, core, _ = make()
+    table = bytearray(TABLE_BYTES)
+    replica.publish_to(lambda: Column(memoryview(table), 0))
+    received = ClusterMachine(4096, 4096, 10)
+    received.upgrade(wire.VERSION)
+    received.kv.apply([[wire.OP_PUT, "other", b""], [wire.OP_PUT, "key", b""]])
+    meta = SnapshotMeta(10, 2, Configuration((1, 2, 3)))
+    core.readys.append(Ready(seq=1, write=WriteBatch(seq=1, snapshot=meta)))
+    replica.install(2, 1, InstallSnapshot(3, meta), received, 0)
+    offset = row_of("key") * ROW_BYTES
+    assert highest_revision(bytes(table[offset : offset + ROW_BYTES])) == 2
 
 
 def test_checkpoint_after_enough_bytes_answers_waiters() -> None:
