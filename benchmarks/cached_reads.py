@@ -9,7 +9,7 @@ all 100 gets.
 
 `skewed` has the shape of YCSB's workload B: 95 % gets and 5 % puts, both on 10,000 keys whose popularity follows Zipf's
 law with the exponent 0.99. Each of 4 processes has its own sequence of calls, which is the same for both systems. The
-clients start without copies, and the warm-up runs the same mix.
+figure is that of long-running programs: each process first reads every key once, and then warms up with the same mix.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from threading import Barrier
 from typing import NamedTuple
@@ -77,7 +76,8 @@ def connected(system: str, address: Path) -> Iterator[Calls]:
             yield Calls(peer.get, peer.set)
     else:
         with zcluster.connect(address) as client:
-            yield Calls(partial(client.kv.get, consistency="cached"), client.kv.put)
+            kv = client.kv
+            yield Calls(lambda key: kv.get(key, consistency="cached"), kv.put)
 
 
 def repeated(system: str, scale: float) -> Figures:
@@ -115,8 +115,10 @@ def run_plan(system: str, address: Path, seed: int, start: Barrier, scale: float
             elif calls.get(key) != VALUE:
                 raise RuntimeError(f"a get of {key} returned a wrong value")
 
+        for key in KEYS[: int(len(KEYS) * scale)]:
+            calls.get(key)
         start.wait(START_WAIT_S)
-        loads.rate(call_next, 2 * scale)  # a warm-up
+        loads.rate(call_next, scale)  # a warm-up
         return loads.rate(call_next, 2.5 * scale)
 
 

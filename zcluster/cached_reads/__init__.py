@@ -1,6 +1,7 @@
 """Linearizable reads from a client's own copies: `kv.get(key, consistency="cached")`.
 
     table        the layout of the *change table*, which all replicas write and all clients read
+    cells        the part of the table that holds the new values of recent changes
     publishing   a replica enters the changes that it has applied
     copies       a client keeps results for as long as the table shows no newer change
     table_file   the file that holds the table: its name, and the checks of both sides
@@ -13,6 +14,10 @@ A client looks at the row, and then makes an ordinary linearizable read. Every r
 that read, so the result includes the highest one. As long as no slot of the row is higher than that revision, no
 replica has shown a newer value, whichever replica leads and whichever is paused or dead. Two keys that share a row cost
 each other a round trip, but never a wrong answer.
+
+**Why a value from a cell is linearizable.** A cell shows its change, so a replica writes it only after it has raised
+the rows for all changes of whole entries. A client uses a cell only if its revision is the highest in the key's row,
+before and after the look at the cell, and is newer than the table (`Copies.keep_revision`).
 
 **Why every replica writes the table.** A replica creates the file only while cluster version 7 is in force, and older
 code stops at the entry that begins this version.

@@ -1,6 +1,7 @@
 """A client's copies of read results, and the rule that decides whether one is still valid. Pure.
 
     find  --> valid: the result
+          --> outdated, and the new value is in a cell: that value
           --> else: prepare --> an ordinary linearizable read --> keep
 
 There is no lock. Every step leaves the copies valid, so threads and signal handlers may use them at any moment.
@@ -14,7 +15,16 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.cached_reads.table import LISTED_PREFIX, LISTED_ROW, RETIRED, ROW_BYTES, highest_revision, row_of
+from zcluster.cached_reads.cells import CELL_BYTES, cell_offset, decode_cell
+from zcluster.cached_reads.table import (
+    CELLS_OFFSET,
+    LISTED_PREFIX,
+    LISTED_ROW,
+    RETIRED,
+    ROW_BYTES,
+    highest_revision,
+    row_of,
+)
 
 BYTES_MAX: Final = 32 << 20
 """The size of all copies of one client."""
@@ -25,6 +35,8 @@ PAIR_BYTES: Final = 100
 
 ReadOp = tuple[Any, ...]
 """A read-only operation, as `zcluster.base.wire` defines it."""
+REVISION_READ: Final[ReadOp] = (wire.OP_INDEX,)
+"""The read of the store's revision. A client makes it once under each table, before it can use the cells."""
 ReadBytes = Callable[[int, int], bytes]
 """Returns this many bytes of the table from this offset on, or fewer if the table was cut short."""
 
@@ -51,6 +63,9 @@ class Copies:
 
     They are kept in two generations. When the newer one has half of `bytes_max`, the older one is dropped. A copy that
     is used moves to the newer one, so those that are dropped have not been used lately.
+
+    Attributes:
+        needs_revision: Whether the next read that is sent should be preceded by a REVISION_READ.
     """
 
     def __init__(self, read_bytes: ReadBytes, bytes_max: int = BYTES_MAX) -> None:
@@ -59,6 +74,8 @@ class Copies:
         self._newer: dict[ReadOp, Copy] = {}
         self._older: dict[ReadOp, Copy] = {}
         self._newer_bytes = 0
+        self._cells_after = RETIRED  # only the cells of later revisions may be used
+        self.needs_revision = False
 
     def find(self, op: ReadOp) -> Copy | None:
         """Return the copy of a read's result if it is valid now, and otherwise None."""
@@ -71,11 +88,44 @@ class Copies:
         row = self._read_bytes(ROW_BYTES, copy.offset)
         if row == copy.row:
             return copy
+        revision = highest_revision(row)
+        if revision > copy.revision:
+            return self._renew_from_cell(op, Copy(copy.offset, row, revision))
         # Followers enter a change later than the leader, and that does not outdate a copy which includes it.
-        if highest_revision(row) <= copy.revision and self._is_steady(row, copy.offset):
-            copy.row = row
-            return copy
-        return None
+        if not self._is_steady(row, copy.offset):
+            return None
+        copy.row = row
+        return copy
+
+    def _renew_from_cell(self, op: ReadOp, copy: Copy) -> Copy | None:
+        """Fill in and keep a new copy, if the last change of its row is that of its key, and has a cell."""
+        if op[0] == wire.OP_LIST:
+            return None
+        if self._cells_after == RETIRED:
+            self.needs_revision = True
+        if copy.revision <= self._cells_after:
+            return None
+        change = decode_cell(self._read_bytes(CELL_BYTES, CELLS_OFFSET + cell_offset(copy.revision)))
+        if change is None or change.revision != copy.revision or change.key != op[1]:
+            return None
+        if not self._is_steady(copy.row, copy.offset):  # the same transaction may have changed the key again
+            return None
+        if op[0] == wire.OP_GET:
+            self.keep(op, copy, change.value)
+        elif change.value is None:
+            self.keep(op, copy, [0, None])
+        else:
+            self.keep(op, copy, [change.revision, change.value])
+        return copy
+
+    def keep_revision(self, result: list[int]) -> None:
+        """Take the result of a linearizable REVISION_READ that was sent after the table had been opened.
+
+        A replica that lags may write the cell of an old change into a new table, whose rows lack the changes that were
+        made before it existed. So only cells after this revision are used.
+        """
+        _, self._cells_after = result
+        self.needs_revision = False
 
     def prepare(self, op: ReadOp) -> Copy | None:
         """Look at the row of a read that is about to be sent.

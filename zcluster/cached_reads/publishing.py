@@ -6,10 +6,14 @@ The store does not know the table. Its history for watchers already lists the ke
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from zcluster.cached_reads.table import KEY_ROWS, SINCE_VERSION, Column
 from zcluster.machines.api import Machine
 from zcluster.machines.kv.store import KvStore
+
+CELLS_AT_ONCE_MAX: Final = 16
+"""More changes at once get no cells: a replica that is so busy has better uses for its time."""
 
 FindColumn = Callable[[], Column | None]
 """Returns a replica's column in the table that clients read at this moment, or None if there is no table."""
@@ -31,8 +35,11 @@ class Publisher:
             self._published = store.revision
         self.publish(machine)
 
-    def publish(self, machine: Machine) -> None:
+    def publish(self, machine: Machine, *, is_unfinished: bool = False) -> None:
         """Enter all changes since the last call. The replica must not show any of them before this returns.
+
+        Args:
+            is_unfinished: An entry is applied only in part. Its changes get no cells, since none may be shown yet.
 
         Raises:
             StorageError: A table exists that can be neither written nor removed.
@@ -48,7 +55,7 @@ class Publisher:
             self._has_begun = True
             column = self._find_column()
             if column is not None and revision > published:
-                _enter(column, store, published)
+                _enter(column, store, published, with_cells=not is_unfinished)
         self._published = revision
 
 
@@ -60,11 +67,14 @@ def _store_of(machine: Machine) -> KvStore | None:
     return None
 
 
-def _enter(column: Column, store: KvStore, published: int) -> None:
+def _enter(column: Column, store: KvStore, published: int, *, with_cells: bool) -> None:
     """Raise the rows of the changes after the revision `published`, or all rows if those changes are not at hand."""
     history = store.changes
-    is_complete = history.first <= published and history.last == store.revision
-    if is_complete and store.revision - published <= KEY_ROWS:
-        column.raise_keys(history.keys_after(published), published)
-    else:
+    count = store.revision - published
+    if history.first > published or history.last != store.revision or count > KEY_ROWS:
         column.raise_all(store.revision)
+        return
+    column.raise_keys(history.keys_after(published), published)
+    if with_cells and count <= CELLS_AT_ONCE_MAX:  # after all rows, because a cell shows its change
+        for revision, key, value in history.recent(published):
+            column.write_cell(revision, key, value)

@@ -15,7 +15,7 @@ from typing import Any
 
 from zcluster.base.permissions import owner_of
 from zcluster.cached_reads import table_file
-from zcluster.cached_reads.copies import Copies, Copy, ReadOp
+from zcluster.cached_reads.copies import REVISION_READ, Copies, Copy, ReadOp
 from zcluster.cached_reads.table import TABLE_BYTES
 from zcluster.cached_reads.table_file import CONFIRM_EVERY_NS, TRAILER_BYTES
 from zcluster.transport import liveness
@@ -92,6 +92,12 @@ class TableReader:
         self._table = None
         return None
 
+    @property
+    def needs_revision(self) -> bool:
+        """See `Copies.needs_revision`."""
+        table = self._table
+        return table is not None and table.copies.needs_revision
+
     def prepare(self, op: ReadOp, cluster_id: str) -> Keep | None:
         """Look at the table before a linearizable read is sent to the cluster with this id.
 
@@ -102,6 +108,8 @@ class TableReader:
         try:
             if table is None or table.cluster_id != cluster_id or table.forks != liveness.forks:
                 table = self._open(cluster_id)
+            if op == REVISION_READ:
+                return table.copies.keep_revision
             copy = table.copies.prepare(op)
             if copy is None and not table.confirm():  # retired, and a new file may have the name already
                 table = self._open(cluster_id)

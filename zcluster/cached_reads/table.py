@@ -2,6 +2,7 @@
 
     row 0 .. KEY_ROWS - 1    the keys whose hash leads there
     row KEY_ROWS             all keys that start with LISTED_PREFIX, taken together
+    cells                    the new values of recent changes; see `cells`
 
 A row has one slot for each possible node, so every slot has a single writer and needs no lock. A slot holds the
 revision of the last change that its node has applied to a key of the row. It never decreases.
@@ -17,15 +18,18 @@ from binascii import crc32
 from collections.abc import Sequence
 from typing import Final
 
+from zcluster.cached_reads.cells import CELL_BYTES, CELLS, cell_offset, encode_cell
+
 SINCE_VERSION: Final = 7
 """The cluster version from which on every replica writes the table."""
-KEY_ROWS: Final = 8192
+KEY_ROWS: Final = 16_384
 LISTED_ROW: Final = KEY_ROWS
 ROWS: Final = KEY_ROWS + 1
 COLUMNS: Final = 9
 _ROW: Final = struct.Struct(f"={COLUMNS}Q")
 ROW_BYTES: Final = _ROW.size
-TABLE_BYTES: Final = ROWS * ROW_BYTES
+CELLS_OFFSET: Final = ROWS * ROW_BYTES
+TABLE_BYTES: Final = CELLS_OFFSET + CELLS * CELL_BYTES
 RETIRED: Final = (1 << 64) - 1
 """Fills a column of a table that a replica has left. It is higher than every revision."""
 LISTED_PREFIX: Final = "zcluster/service/"
@@ -46,7 +50,7 @@ def highest_revision(row: bytes) -> int:
 
 
 class Column:
-    """The slots that one node writes.
+    """The slots that one node writes, and its access to the cells.
 
     Args:
         table: The TABLE_BYTES of a table, writable.
@@ -54,7 +58,8 @@ class Column:
     """
 
     def __init__(self, table: memoryview, number: int) -> None:
-        self._slots = table.cast("Q")[number::COLUMNS]
+        self._slots = table[:CELLS_OFFSET].cast("Q")[number::COLUMNS]
+        self._cells = table[CELLS_OFFSET:]
 
     def raise_keys(self, keys: Sequence[str], after_revision: int) -> None:
         """Enter the changes that follow a revision. `keys` has the key of each change, oldest first."""
@@ -69,3 +74,10 @@ class Column:
     def raise_all(self, revision: int) -> None:
         """Enter a revision for all keys at once."""
         self._slots[:] = array("Q", [revision]) * ROWS
+
+    def write_cell(self, revision: int, key: str, value: bytes | None) -> None:
+        """Offer clients the new value of a change, if it is small. This shows the change, as a reply does."""
+        cell = encode_cell(revision, key, value)
+        if cell is not None:
+            offset = cell_offset(revision)
+            self._cells[offset : offset + len(cell)] = cell

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from zcluster import platform
 from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.cached_reads import table_file
-from zcluster.cached_reads.table import COLUMNS, RETIRED, ROW_BYTES, TABLE_BYTES, Column, highest_revision
+from zcluster.cached_reads.table import CELLS_OFFSET, COLUMNS, RETIRED, ROW_BYTES, TABLE_BYTES, Column, highest_revision
 from zcluster.cached_reads.table_file import CONFIRM_EVERY_NS, FILE_BYTES
 from zcluster.config import ClusterSpec
 from zcluster.errors import StorageError
@@ -102,7 +102,7 @@ class TableWriter:
             status = os.fstat(descriptor)
             if not table_file.is_table(status, os.geteuid()):
                 raise ValueError("it has the wrong size, kind or owner")
-            if highest_revision(os.pread(descriptor, ROW_BYTES, TABLE_BYTES - ROW_BYTES)) == RETIRED:
+            if highest_revision(os.pread(descriptor, ROW_BYTES, CELLS_OFFSET - ROW_BYTES)) == RETIRED:
                 raise ValueError("a node has left it")
             memory = mmap.mmap(descriptor, FILE_BYTES)
         finally:

@@ -843,7 +843,7 @@ class Replica:
     def _publish(self) -> None:
         """Enter the applied changes into the change table. The replies that show them are still waiting in `_out`."""
         if self._publisher is not None:
-            self._publisher.publish(self.applied.machine)
+            self._publisher.publish(self.applied.machine, is_unfinished=self._unfinished)
 
     def _mark(self, index: Index) -> None:
         """Freeze the state for its digest here, in the middle of a batch: all replicas are to take it at this index."""

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 
 from zcluster.base import wire
-from zcluster.cached_reads import table
+from zcluster.cached_reads import cells, table
 from zcluster.cached_reads.copies import COPY_BYTES, Copies
 from zcluster.cached_reads.publishing import Publisher
 from zcluster.cached_reads.table import LISTED_PREFIX, Column, row_of
@@ -47,7 +47,7 @@ def put(key):
 
 def test_the_layout_is_that_of_cluster_version_7():
     assert table.COLUMNS == NODES_MAX
-    assert (table.TABLE_BYTES, row_of("greeting"), row_of("größe")) == (589_896, 1195, 2441)
+    assert (table.TABLE_BYTES, row_of("greeting"), row_of("größe")) == (3_276_872, 9387, 10633)
     assert path("service", "web").startswith(LISTED_PREFIX)
 
 
@@ -136,7 +136,7 @@ def test_changes_in_several_blocks_of_the_history_get_their_own_revisions():
     expected = [0] * table.ROWS
     for revision, key in enumerate(keys, 1):
         expected[row_of(key)] = revision
-    assert memoryview(shared.memory).cast("Q")[2 :: table.COLUMNS].tolist() == expected
+    assert memoryview(shared.memory)[: table.CELLS_OFFSET].cast("Q")[2 :: table.COLUMNS].tolist() == expected
 
 
 def test_changes_that_have_left_the_history_end_all_copies():
@@ -161,3 +161,90 @@ def test_no_table_is_asked_for_while_older_nodes_may_run():
     publisher.publish(machine)
     publisher.publish(machine)
     assert asked == [table.SINCE_VERSION]
+
+
+# -- cells ------------------------------------------------------------------------------------------------------------
+GET = (wire.OP_GET, "a")
+GET_META = (wire.OP_GET_META, "a")
+
+
+class Published(Table):
+    """A table that one replica writes, and a client that has copies of the key "a" and may use the cells."""
+
+    def __init__(self):
+        super().__init__()
+        self.machine = new_machine()
+        self.publisher = Publisher(lambda: self.columns[0], self.machine)
+        self.keep("a", None)
+        self.copies.keep(GET_META, self.copies.prepare(GET_META), [0, None])
+        self.copies.keep_revision([0, 0])
+
+    def apply(self, *ops, **options):
+        self.machine.kv.apply(list(ops))
+        self.publisher.publish(self.machine, **options)
+
+
+def test_a_small_change_renews_copies_from_its_cell():
+    shared = Published()
+    for revision, value in enumerate([b"", bytes(450)], 1):
+        shared.apply([wire.OP_PUT, "a", value])
+        assert shared.copies.find(GET).result == value
+        assert shared.copies.find(GET_META).result == [revision, value]
+    shared.apply([wire.OP_DELETE, "a"])
+    assert shared.copies.find(GET).result is None
+    assert shared.copies.find(GET_META).result == [0, None]
+
+
+@pytest.mark.parametrize("size_bytes", [cells.CELL_BYTES - 10, cells.CELL_BYTES + 1])
+def test_a_large_value_has_no_cell(size_bytes):
+    shared = Published()
+    shared.apply([wire.OP_PUT, "a", bytes(size_bytes)])
+    assert not shared.has("a")
+
+
+def test_a_part_of_an_entry_has_no_cells():
+    shared = Published()
+    shared.apply(put("a"), is_unfinished=True)
+    assert not shared.has("a")
+
+
+def test_the_cell_of_another_key_or_revision_is_not_used():
+    neighbour = next(key for key in map(str, count()) if row_of(key) == row_of("a"))
+    shared = Published()
+    shared.apply(put("a"), put(neighbour))
+    assert not shared.has("a")
+    shared.apply(put("a"))
+    shared.columns[0].write_cell(3 + cells.CELLS, "a", b"of a later round")
+    assert not shared.has("a")
+
+
+def test_a_torn_cell_is_not_used():
+    shared = Published()
+    shared.apply([wire.OP_PUT, "a", b"whole"])
+    shared.memory[shared.memory.index(b"whole")] = ord("W")
+    assert not shared.has("a")
+
+
+def test_a_value_that_its_own_transaction_has_replaced_is_never_shown():
+    shared = Published()
+    shared.columns[0].raise_keys(["a"], 0)  # the client's first look falls between the two changes
+
+    def finish_before_the_cell_is_read(size, offset):
+        if offset >= table.CELLS_OFFSET:
+            shared.apply([wire.OP_PUT, "a", b"half"], [wire.OP_PUT, "a", b"whole"])
+        return shared.read(size, offset)
+
+    shared.copies._read_bytes = finish_before_the_cell_is_read
+    assert not shared.has("a")
+
+
+def test_a_replayed_change_from_before_the_table_is_not_taken_for_news():
+    shared = Table()
+    shared.keep("a", b"written at revision 9")
+    shared.columns[1].raise_keys(["a"], 4)
+    shared.columns[1].write_cell(5, "a", b"older")
+    assert not shared.has("a")
+    assert shared.copies.needs_revision
+    shared.copies.keep_revision([30, 9])
+    assert not shared.has("a")
+    assert not shared.copies.needs_revision

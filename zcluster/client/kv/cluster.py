@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.cached_reads.copies import ReadOp
+from zcluster.cached_reads.copies import REVISION_READ, ReadOp
 from zcluster.cached_reads.reader import TableReader
 from zcluster.client.connection import DAMAGED, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
@@ -99,6 +99,14 @@ class BaseClusterBackend(BaseBackend):
             return False
         return lists_and_writes(ops) or (self._probe_succeeded is None and any(first_version(op[0]) > 1 for op in ops))
 
+    def _reads_for_copy(self, op: ReadOp, timeout: float) -> Iterator[tuple[ReadOp, float]]:
+        """Yield the reads to send for a cached read without a valid copy, each with the time left. The last is `op`."""
+        if self._copies.needs_revision:
+            deadline = time.monotonic_ns() + timeout_ns(timeout)
+            yield REVISION_READ, timeout
+            timeout = max(deadline - time.monotonic_ns(), 1) / 1e9
+        yield op, timeout
+
     def _advise(self, error: NotSupported, version: int) -> NotSupported:
         """Add to an error the nodes that do not know this cluster version. Blocks, because it asks them."""
         return NotSupported(f"{error}: {self._outdated(self.spec, version)}")
@@ -146,10 +154,12 @@ class ClusterBackend(BaseClusterBackend, Backend):
 
     def _read_and_keep(self, op: ReadOp, timeout: float) -> Any:
         """Make a linearizable read, and keep a copy of its result if the change table can vouch for it."""
-        keep = self._copies.prepare(op, self.cluster_id())
-        result = self.read(op, "linearizable", timeout)
-        if keep is not None:
-            keep(result)
+        result = None
+        for read_op, remaining_s in self._reads_for_copy(op, timeout):
+            keep = self._copies.prepare(read_op, self.cluster_id())
+            result = self.read(read_op, "linearizable", remaining_s)
+            if keep is not None:
+                keep(result)
         return result
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:

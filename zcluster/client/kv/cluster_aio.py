@@ -81,10 +81,12 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         copy = self._copies.find(op)
         if copy is not None:
             return copy.result
-        keep = self._copies.prepare(op, self.cluster_id())
-        result = await self.read(op, "linearizable", timeout)
-        if keep is not None:
-            keep(result)
+        result = None
+        for read_op, remaining_s in self._reads_for_copy(op, timeout):
+            keep = self._copies.prepare(read_op, self.cluster_id())
+            result = await self.read(read_op, "linearizable", remaining_s)
+            if keep is not None:
+                keep(result)
         return result
 
     async def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
