@@ -109,6 +109,9 @@ def relabel(words: bytes, variables: bytes) -> None:
     room_bytes = layout.arg_end - layout.arg_start
     if len(words) > room_bytes:
         raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
+    original = ctypes.string_at(layout.arg_start, room_bytes)
+    if original.partition(b"\0")[0] != words.partition(b"\0")[0]:  # under an emulator, the addresses are the emulator's
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
     environment = ctypes.create_string_buffer(variables)
     _shown_environments.append(environment)
     layout.arg_end = layout.arg_start + len(words)
@@ -118,7 +121,7 @@ def relabel(words: bytes, variables: bytes) -> None:
     while layout.brk != _library.sbrk(ctypes.c_long(0)):  # again if an allocation has moved the heap's end meanwhile
         layout.brk = _library.sbrk(ctypes.c_long(0))
         call("prctl", _PR_SET_MM, _PR_SET_MM_MAP, ctypes.byref(layout), ctypes.sizeof(layout), 0)
-    missing_words = ctypes.string_at(layout.arg_start, room_bytes).count(0) - words.count(0)
+    missing_words = original.count(0) - words.count(0)
     filler = (b"\0" * missing_words).rjust(room_bytes - len(words))
     ctypes.memmove(layout.arg_start, words + filler, room_bytes)
 

@@ -64,6 +64,8 @@ class Forker:
         self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
         self._imported: set[str] = set()
         self._is_safe = not platform.PORTABLE and os.environ.get("PYTHONHASHSEED") != "random"
+        if "gevent.monkey" in sys.modules:  # its `fork`, `close` and signals depend on an event loop
+            self._is_safe = False
         # A hook of the interpreter, such as `sitecustomize`, may keep a file open. If a child closed that descriptor,
         # the hook would write to the next file that gets its number.
         if self._is_safe and not _closable_descriptors() <= set(own_descriptors):

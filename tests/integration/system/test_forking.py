@@ -54,8 +54,10 @@ OBSTACLES = {
     "a file that an import opens": {"after": "Path('child/__init__.py').write_text('file = open(__file__)')"},
     "a failing import": {"after": "Path('child/__init__.py').write_text('raise ImportError')"},
     "a wish for own hash seeds": {"before": "os.environ['PYTHONHASHSEED'] = 'random'"},
+    "gevent's patches": {"before": "sys.modules['gevent.monkey'] = sys"},
     "portable mode": {"before": "platform.PORTABLE = True"},
     "a kernel that refuses": {"after": "platform.relabel = lambda *arguments: os.close(-1)"},
+    "an emulator's command line": {"after": "sys.executable = '/emulated/python'"},
     "a refused fork": {"after": "platform.fork = lambda: os.close(-1)"},
     "a hanging fork": {"after": "process.SETTLE_S = 0.05; os.register_at_fork(after_in_child=lambda: time.sleep(600))"},
 }

@@ -186,7 +186,7 @@ def relabel(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Replace what `command_line` and `environment_of` report for this process, which must have only one thread.
 
     Raises:
-        OSError: The system cannot do it, or the command is longer than the one that the process was started with.
+        OSError: The system cannot do it, or the command has another program or is longer than the original one.
     """
     raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
