@@ -10,6 +10,9 @@ delete of one key, or a transaction on two keys. The last key holds a number, wh
 Every written value is unique within a run, so a response identifies the write that it saw. At the end every key is read
 once more, so that the loss of the last acknowledged writes is detected too.
 
+The keys change too often for a copy to outlast a caller's pause. So a cached read is followed at once by more
+operations on its key (`CACHED_SEQUELS`), and the caller makes up for their pauses afterwards.
+
 Threads: a `Traffic` is used from one thread, and starts one thread per caller. Recording is in
 `zcluster.checker.history` and checking in `zcluster.checker.verdict`; this module injects no faults.
 """
@@ -19,7 +22,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from types import TracebackType
@@ -35,6 +38,8 @@ INCREMENT_MAX: Final = 1 << 30
 JOIN_S: Final = 10.0
 """Time for a caller to finish, in addition to its operation's own time limit."""
 SHARES: Final = {"get": 40, "put": 25, "append": 12, "cas": 12, "transact": 6, "delete": 5}
+CACHED_SEQUELS: Final = (("get", "get"), ("get", "put", "get", "get"))
+"""The operations that may follow a cached read: reads for its copy to answer, and a put that must end the copy."""
 
 
 class Traffic:
@@ -209,17 +214,24 @@ class Traffic:
             pause_s = draw.random() * self._pace_s
             while not self._stop.wait(pause_s):
                 began = time.monotonic()
-                try:
-                    wrote = caller.act()
-                except Error as error:
-                    self._note(number, error)
-                else:
-                    self._note(number, None, wrote=wrote)
-                pause_s = max(0.0, draw.expovariate(1.0) * self._pace_s - (time.monotonic() - began))
+                operations = 1
+                self._act(number, caller)
+                while caller.sequel and not self._stop.is_set():
+                    operations += 1
+                    self._act(number, caller)
+                pause_s = max(0.0, draw.expovariate(1.0) * operations * self._pace_s - (time.monotonic() - began))
         except BaseException as failure:
             with self._changed:
                 self._failure = failure
                 self._changed.notify_all()
+
+    def _act(self, number: int, caller: _Caller) -> None:
+        try:
+            wrote = caller.act()
+        except Error as error:
+            self._note(number, error)
+        else:
+            self._note(number, None, wrote=wrote)
 
     def _note(self, number: int, error: Error | None, *, wrote: bool = False) -> None:
         with self._changed:
@@ -232,7 +244,11 @@ class Traffic:
 
 
 class _Caller:
-    """One caller: draws operations and runs them one at a time."""
+    """One caller: draws operations and runs them one at a time.
+
+    Attributes:
+        sequel: The kind and key of each operation that is still to follow a cached read.
+    """
 
     def __init__(
         self,
@@ -244,6 +260,7 @@ class _Caller:
         shares: dict[str, float],
         timeout_s: float,
     ) -> None:
+        self.sequel: deque[tuple[str, str]] = deque()
         self._store = store
         self._number = number
         self._keys = keys
@@ -256,20 +273,20 @@ class _Caller:
         self._serial = 0
         self._seen: dict[str, bytes | None] = {}
         self._knows_revisions = True
+        self._with_revision = False  # the same for a whole sequel, since each form of a get has its own copy
 
     def act(self) -> bool:
-        """Run one random operation, and return whether it was a write.
+        """Run the sequel's next operation or a random one, and return whether it was a write.
 
         Raises:
             Error: The operation failed, or its outcome is unknown.
         """
-        draw, timeout = self._draw, self._timeout_s
-        key = draw.choice(self._keys)
-        kind = draw.choices(self._kinds, self._weights)[0]
+        timeout = self._timeout_s
+        kind, key, consistency = self._next_operation()
         if key == self._number_key and kind not in ("get", "delete"):
             return self._count(key)
         if kind == "get":
-            self._seen[key] = self._read(key, draw.choice(self._consistency))
+            self._seen[key] = self._read(key, consistency)
             return False
         self._serial += 1
         value = b"%d.%d;" % (self._number, self._serial)
@@ -287,9 +304,23 @@ class _Caller:
             self._seen[key] = value
         return True
 
+    def _next_operation(self) -> tuple[str, str, Strong]:
+        """Return the kind and key of the next operation, and the consistency that it has if it is a read."""
+        if self.sequel:
+            kind, key = self.sequel.popleft()
+            return kind, key, "cached"
+        draw = self._draw
+        key = draw.choice(self._keys)
+        kind = draw.choices(self._kinds, self._weights)[0]
+        consistency = draw.choice(self._consistency)
+        self._with_revision = draw.random() < 0.5
+        if kind == "get" and consistency == "cached":
+            self.sequel.extend((following, key) for following in draw.choice(CACHED_SEQUELS))
+        return kind, key, consistency
+
     # While some replicas run older code, the cluster refuses the operations of later cluster versions.
     def _read(self, key: str, consistency: Strong) -> bytes | None:
-        if self._draw.random() < 0.5 and self._knows_revisions:
+        if self._with_revision and self._knows_revisions:
             try:
                 return self._store.get_versioned(key, consistency=consistency, timeout=self._timeout_s).value
             except NotSupported:

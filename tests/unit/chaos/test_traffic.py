@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import threading
+from collections import deque
 from functools import cached_property
 from typing import Any
 
@@ -131,6 +132,37 @@ def test_traffic_records_a_linearizable_history() -> None:
     assert running.verdict().result == "linearizable"
     assert check_history(parse_history(stream.getvalue().splitlines())).operations == len(found)
     assert store.closed == 4
+
+
+class OutdatesCopiesLate(MemoryStore):
+    """Answers a cached read from a copy if the caller has read the key in one of its last two operations."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.recent: deque[tuple[Any, Any]] = deque(maxlen=2)
+        self.hits = 0
+
+    def get(self, key: str, *, meta: bool = False, consistency: str = "linearizable", timeout: float = 10) -> Any:
+        copies = dict(self.recent)
+        if consistency == "cached" and (key, meta) in copies:
+            self.hits += 1
+            result = copies[key, meta]
+        else:
+            result = super().get(key, meta=meta)
+        self.recent.append(((key, meta), result))
+        return result
+
+    def store(self, key: str, value: bytes | None) -> int:
+        self.recent.append((None, None))
+        return super().store(key, value)
+
+
+def test_cached_reads_are_repeated_at_once_and_around_a_write() -> None:
+    store = OutdatesCopiesLate()
+    with traffic(store, clients=1, callers=1, keys=1000, consistency=("cached",)) as running:
+        running.wait_progress(100)
+    assert store.hits > 30
+    assert running.verdict().result == "not_linearizable"
 
 
 class LosesTheLast(MemoryStore):
