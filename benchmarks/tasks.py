@@ -6,6 +6,7 @@ cluster of one node. The pool's `map` gets its best `chunksize`, and the peer of
 
 from __future__ import annotations
 
+import multiprocessing
 import statistics
 import time
 from concurrent.futures import Executor, ProcessPoolExecutor
@@ -36,7 +37,12 @@ def look_up(number: int) -> str:
 
 
 def warm_pool(system: str) -> Executor:
-    pool = zcluster.Executor(WORKERS) if system == OWN else ProcessPoolExecutor(WORKERS)
+    pool: Executor
+    if system == OWN:
+        pool = zcluster.Executor(WORKERS)
+    else:
+        # Only forked workers inherit `table`, and from Python 3.14 on that is no longer the default.
+        pool = ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork"))
     for future in [pool.submit(noop) for _ in range(200)]:
         future.result()
     return pool
