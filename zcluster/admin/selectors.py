@@ -85,6 +85,9 @@ def resolve(
         if part.startswith("jobs.") and part in job_runners():
             return [part]
         there = ", ".join(known(nodes, spec.settings.engine))
-        raise InvalidInput(f"no node {part!r} in cluster {spec.name!r}; there are: {there}, and workers such as n1.w1")
+        raise InvalidInput(
+            f"no node {part!r} in cluster {spec.name!r}; there are: {there}, and workers such as n1.w1. "
+            "While they run, there are also jobs and gateway"
+        )
 
     return list(dict.fromkeys(name for part in selector.split(",") for name in named(part.strip())))

@@ -131,6 +131,9 @@ def why_silent(spec: ClusterSpec) -> str:
         return ""
     if fresh.settings.transport == "tcp" and fresh.settings.group != spec.settings.group:
         return f"Cluster {spec.name!r} got new keys when its group was changed; restart this program"
+    if fresh.cluster_id == spec.cluster_id and spec.place and fresh.place != spec.place:
+        # Following it would be wrong in silence: its data may be older than what this program has seen under this id.
+        return f"The directory of cluster {spec.name!r} was replaced with a copy; restart this program"
     if any((spec.path / "run" / f"{node.name}.json").exists() for node in fresh.nodes):  # `down` removes them
         return ""
     return why_nodes_failed(spec) or f"Cluster {spec.name!r} is stopped; start it: {command(spec.path)} up"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
+
 import msgspec
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster.client.lookup import REREAD_NS, Lookup, find_nodes, why_silent
 from zcluster.client.session import Nodes
-from zcluster.config import save_spec
+from zcluster.config import place_of, save_spec
 
 
 def test_who_is_new_and_who_is_gone(three: FakeCluster) -> None:
@@ -41,6 +43,17 @@ def test_replaced_cluster_is_noticed_once(three: FakeCluster) -> None:
     assert not lookup.follow()
     (three.spec.path / "cluster.json").unlink()
     assert not lookup.follow()
+
+
+def test_a_copy_in_the_place_of_the_cluster_is_named_as_the_cause(three: FakeCluster) -> None:
+    path = three.spec.path
+    original = msgspec.structs.replace(three.spec, place=place_of(path))
+    save_spec(original)
+    assert "stopped" in why_silent(original)
+    moved = path.rename(path.with_name(f"{path.name}.moved"))
+    path.mkdir()
+    shutil.copy(moved / "cluster.json", path)
+    assert "replaced with a copy; restart this program" in why_silent(original)
 
 
 def test_the_files_tell_why_nobody_answers(three: FakeCluster) -> None:
