@@ -102,6 +102,10 @@ def row_of_listings_not_raised(patch: Patch) -> None:
     patch.setattr(table, "LISTED_PREFIX", "another prefix")
 
 
+def cells_older_than_the_table(patch: Patch) -> None:
+    patch.setattr(Copies, "keep_revision", lambda self, result: vars(self).update(_cells_after=0, needs_revision=False))
+
+
 MISTAKES: dict[Callable[[Patch], None], int] = {
     published_after_replying: 15,
     only_leaders_publish: 13,
@@ -109,6 +113,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     table_before_version_7: 12,
     replaced_table_not_retired: 1,
     row_of_listings_not_raised: 7,
+    cells_older_than_the_table: 3,
 }
 """The seed at which the search for each mistake begins."""
 SEEDS_MAX = 100

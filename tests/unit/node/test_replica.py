@@ -19,7 +19,7 @@ from zcluster.base.types import (
     SnapshotMeta,
     WriteBatch,
 )
-from zcluster.cached_reads.table import ROW_BYTES, TABLE_BYTES, Column, highest_revision, row_of
+from zcluster.cached_reads.table import CELLS_OFFSET, ROW_BYTES, TABLE_BYTES, Column, highest_revision, row_of
 from zcluster.consensus.api import (
     AppendReply,
     AppendRequest,
@@ -34,6 +34,7 @@ from zcluster.consensus.api import (
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarge
 from zcluster.machines.api import Snapshot
 from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.state import StateLimits
 from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
@@ -463,6 +464,24 @@ def test_installed_checkpoint_is_published() -> None:
     replica.install(2, 1, InstallSnapshot(3, meta), received, 0)
     offset = row_of("key") * ROW_BYTES
     assert highest_revision(bytes(table[offset : offset + ROW_BYTES])) == 2
+
+
+def test_sliced_deletion_shows_no_cell_before_its_end() -> None:
+    machine = ClusterMachine(4096, 4096, 10, StateLimits(delete_slice=2))
+    machine.upgrade(wire.VERSION)
+    machine.kv.apply([[wire.OP_PUT, key, b""] for key in "abc"])
+    session = machine.sessions.register(1)
+    replica, core, _ = make()
+    replica.applied.replace(machine, META0)
+    table = bytearray(TABLE_BYTES)
+    replica.publish_to(lambda: Column(memoryview(table), 0))
+    core.commit(wire.encode([session, 1, 0, [[wire.OP_DELETE_PREFIX, ""]]]))
+    effects(replica)
+    assert (machine.kv.revision, replica.applied.index) == (5, 0)
+    assert table[CELLS_OFFSET:] == bytes(TABLE_BYTES - CELLS_OFFSET)
+    effects(replica)
+    assert (machine.kv.revision, replica.applied.index) == (6, 1)
+    assert table[CELLS_OFFSET:] != bytes(TABLE_BYTES - CELLS_OFFSET)
 
 
 def test_checkpoint_after_enough_bytes_answers_waiters() -> None:

@@ -357,7 +357,7 @@ class Execution(NamedTuple):
     results: list[Any]
 
 
-READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_SCAN, wire.OP_COUNT, wire.OP_TTL)
+READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_SCAN, wire.OP_COUNT, wire.OP_TTL, wire.OP_INDEX)
 DEFAULTS: Final = Settings()
 KEY_OVERHEAD_BYTES: Final = 160
 """Each key counts this much toward the quota, besides its characters and its value."""
@@ -826,6 +826,14 @@ class KeyValueModel(FrameModel):
             at = self.together_since(wanted, min(exists), high)
         return at
 
+    def revision_since(self, revision: int, low: Index, high: Index) -> Index | None:
+        """Return the first index in [low, high] after which the store has this revision, or None."""
+        moments = self._moments_between(low, high)
+        place = bisect_left(moments, revision, key=attrgetter("revision"))
+        if place == len(moments) or moments[place].revision != revision:
+            return None
+        return max(moments[place].since, low)
+
     def scan_since(self, op: Any, page: list[Any], low: Index, high: Index) -> Index | None:
         """Return the first index in [low, high] that has the revision of a page of wire.OP_SCAN.
 
@@ -833,11 +841,9 @@ class KeyValueModel(FrameModel):
         """
         _, prefix, after, _, _, asked_revision, with_values = op
         content, cursor, revision = page[:3]
-        moments = self._moments_between(low, high)
-        place = bisect_left(moments, revision, key=attrgetter("revision"))
-        if place == len(moments) or moments[place].revision != revision or asked_revision not in (None, revision):
+        index = self.revision_since(revision, low, high)
+        if index is None or asked_revision not in (None, revision):
             return None
-        index = max(moments[place].since, low)
         pairs: list[str | bytes] = []
         for key in sorted(self._version_index):
             value = self._version_value[key][bisect_right(self._version_index[key], index) - 1]

@@ -435,12 +435,15 @@ class Promises:
             index = model.page_since(call.ops[0], values[0], low, high)
         elif call.ops[0][0] == wire.OP_SCAN:
             index = model.scan_since(call.ops[0], values[0], low, high)
+        elif call.ops[0][0] == wire.OP_INDEX:
+            _, revision = values[0]
+            index = model.revision_since(revision, low, high)
         elif call.ops[0][0] == wire.OP_TTL:
             index = model.ttl_since(call.ops[0][1], values[0], low, high)
         else:
             index = model.together_since([(op[1], v) for op, v in zip(call.ops, values, strict=True)], low, high)
         if index is None:
-            seen = ", ".join(f"{op[1]} = {value!r}" for op, value in zip(call.ops, values, strict=True))
+            seen = ", ".join(f"{_subject(op)} = {value!r}" for op, value in zip(call.ops, values, strict=True))
             raise Violation("stale read", f"{call.level}: {seen}, which never was from {low} on (log up to {high})")
         if call.strict:
             life.floors.rise(index)
@@ -477,6 +480,13 @@ def _written_values(call: Call) -> list[bytes]:
 
 def _first_written_value(call: Call) -> bytes | None:
     return next(iter(_written_values(call)), None)
+
+
+def _subject(op: Op) -> str:
+    """Return the key or prefix that a read asks for, for messages."""
+    if op[0] == wire.OP_INDEX:
+        return "[index, revision]"
+    return str(op[1])
 
 
 def _is_recorded(op: Op) -> bool:

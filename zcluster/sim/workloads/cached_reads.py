@@ -11,12 +11,13 @@ linearizable one, whether a copy or the cluster has answered it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Index, Nanoseconds
-from zcluster.cached_reads.copies import Copies, Copy
+from zcluster.cached_reads.copies import REVISION_READ, Copies, Copy
 from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.sim.checkers.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.workloads.clients import TTLS_MS, Ask, Load, SimulatedClient
@@ -126,12 +127,32 @@ class CachedReader:
         if self._answer_from_copy(op):
             return
         caller = self._idle.pop()
+        if self._copies is not None and self._copies.needs_revision:
+            self._send(REVISION_READ, caller, partial(self._revision_answered, op, caller, self._copies))
+        else:
+            self._read_and_keep(op, caller)
+
+    def _send(self, op: Op, caller: int, then: Callable[[Any], None]) -> None:
+        self._client.ask(Ask((op,), only_reads=True, level=wire.LINEARIZABLE), caller, then=then)
+
+    def _revision_answered(self, op: Op, caller: int, copies: Copies, result: Any) -> None:
+        """Let the copies use the table's cells from now on, and go on with the read of `op`."""
+        if not isinstance(result, Exception):
+            copies.keep_revision(result)
+        if not self._client.stopped:
+            self._read_and_keep(op, caller)
+
+    def _read_and_keep(self, op: Op, caller: int) -> None:
         copy = self._prepare(op)
-        ask = Ask((op,), only_reads=True, level=wire.LINEARIZABLE)
-        self._client.ask(ask, caller, then=partial(self._answered, op, caller, self._copies, copy))
+        self._send(op, caller, partial(self._answered, op, caller, self._copies, copy))
+
+    def _leave_deleted_table(self) -> None:
+        if self._table is not None and self._table.is_deleted:
+            self._copies = None
 
     def _prepare(self, op: Op) -> Copy | None:
         """Look at a read's row. Open the table that has the name if the reader has none, or a retired one."""
+        self._leave_deleted_table()
         if self._copies is not None:
             copy = self._copies.prepare(op)
             if copy is not None:
@@ -161,8 +182,7 @@ class CachedReader:
         Raises:
             Violation: The result is not linearizable, or a replica has applied a newer one.
         """
-        if self._table is None or self._table.is_deleted:
-            self._copies = None
+        self._leave_deleted_table()
         if self._copies is None:
             return False
         copy = self._copies.find(op)
