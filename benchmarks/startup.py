@@ -7,6 +7,7 @@ first spawn to the first acknowledged put.
 from __future__ import annotations
 
 import os
+import statistics
 import tempfile
 import threading
 import time
@@ -21,6 +22,8 @@ from zcluster.system.process import find_processes
 
 MEMBERS, ACTORS = 100, 30
 SETTLE_S = 1.0
+STARTS = 5
+"""New clusters in one round. A single start varies by a fifth."""
 
 UP = "from the start command until the cluster serves, s"
 EXECUTOR = "from the call Executor(2) until its first result, s"
@@ -41,7 +44,14 @@ def empty(system: str, scale: float) -> Figures:
     with tempfile.TemporaryDirectory() as directory:
         command = loads.Commands(directory)
         try:
-            up_s = loads.seconds_of(lambda: command("up", "--nodes", str(loads.SETTINGS[system]["nodes"])))
+            starts_s = []
+            for number in range(max(1, round(STARTS * scale))):
+                if number > 0:
+                    command("down", "--purge", "--yes")
+                starts_s.append(
+                    loads.seconds_of(lambda: command("up", "--nodes", str(loads.SETTINGS[system]["nodes"])))
+                )
+            up_s = statistics.median(starts_s)
             time.sleep(SETTLE_S)  # for the workers, which `up` does not wait for
             processes = find_processes(command.cluster_directory)
             replicas = loads.replica_pids(Cluster(command.cluster_directory))
