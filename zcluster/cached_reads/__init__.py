@@ -32,5 +32,6 @@ once. That is impossible only if another program has deleted the file. For this 
 every `CONFIRM_EVERY_NS`, and a replica waits that long before it uses another file. Nothing else depends on a clock.
 
 **Memory order.** Slots are aligned words. A system call lies between a replica's store and its message, and another
-between a client's receipt of that message and its look at the row. Both order memory, also on Arm.
+between a client's receipt of that message and its look at the row. Both order memory, also on Arm. Between the rows and
+a cell there is no such call, so `Column.fence` orders them.
 """

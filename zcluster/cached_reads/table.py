@@ -15,7 +15,7 @@ from __future__ import annotations
 import struct
 from array import array
 from binascii import crc32
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from zcluster.cached_reads.cells import CELL_BYTES, CELLS, cell_offset, encode_cell
@@ -55,11 +55,15 @@ class Column:
     Args:
         table: The TABLE_BYTES of a table, writable.
         number: The node's column, from 0 to COLUMNS - 1.
+
+    Attributes:
+        fence: Makes earlier stores visible before later ones. None if the processor keeps their order anyway.
     """
 
     def __init__(self, table: memoryview, number: int) -> None:
         self._slots = table[:CELLS_OFFSET].cast("Q")[number::COLUMNS]
         self._cells = table[CELLS_OFFSET:]
+        self.fence: Callable[[], None] | None = None
 
     def raise_keys(self, keys: Sequence[str], after_revision: int) -> None:
         """Enter the changes that follow a revision. `keys` has the key of each change, oldest first."""
@@ -78,6 +82,9 @@ class Column:
     def write_cell(self, revision: int, key: str, value: bytes | None) -> None:
         """Offer clients the new value of a change, if it is small. This shows the change, as a reply does."""
         cell = encode_cell(revision, key, value)
-        if cell is not None:
-            offset = cell_offset(revision)
-            self._cells[offset : offset + len(cell)] = cell
+        if cell is None:
+            return
+        if self.fence is not None:
+            self.fence()
+        offset = cell_offset(revision)
+        self._cells[offset : offset + len(cell)] = cell

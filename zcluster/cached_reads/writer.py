@@ -1,7 +1,8 @@
 """A replica's side of the table's file: it replaces the file at its start, and then follows the file's name.
 
 The rule is that a replica shows a change only after it has entered it into the file that has the name, or has seen
-that no file has the name. Without a file, as on a full disk, clients make ordinary reads.
+that no file has the name. Without a file, as on a full disk, clients make ordinary reads. Each batch of writes
+then waits CONFIRM_EVERY_NS, because a file of another replica may have come and gone since the last look.
 """
 
 from __future__ import annotations
@@ -52,7 +53,6 @@ class TableWriter:
         self._path = table_file.relative_path(spec.cluster_id)
         self._log = log
         self._mapped: _Mapped | None = None
-        self._has_waited = False
         self._create_at: Nanoseconds = 0
         if self._look() is not None:
             with suppress(OSError, ValueError):
@@ -74,9 +74,7 @@ class TableWriter:
         if status is None:
             self._create()
         self._mapped = self._map_or_remove()
-        if self._mapped is not None or status is not None or mapped is not None or not self._has_waited:
-            time.sleep(CONFIRM_EVERY_NS / SECOND)  # until no client trusts a file that has lost the name
-            self._has_waited = True
+        time.sleep(CONFIRM_EVERY_NS / SECOND)  # until no client trusts a file that has lost the name
         if self._mapped is None:
             return None
         return self._mapped.column
@@ -107,7 +105,10 @@ class TableWriter:
             memory = mmap.mmap(descriptor, FILE_BYTES)
         finally:
             os.close(descriptor)
-        return _Mapped(status, memory, Column(memoryview(memory)[:TABLE_BYTES], self._column_number))
+        column = Column(memoryview(memory)[:TABLE_BYTES], self._column_number)
+        if platform.REORDERS_STORES:
+            column.fence = platform.fence
+        return _Mapped(status, memory, column)
 
     def _map_or_remove(self) -> _Mapped | None:
         """Map the file that has the table's name. Remove one that cannot be mapped, so that no client relies on it."""
@@ -151,7 +152,7 @@ class TableWriter:
                 os.link(temporary, self._path, src_dir_fd=directory, dst_dir_fd=directory)
         except OSError as error:
             if not self._create_at:
-                self._log(f"cached reads ask the cluster until {self._path} can be created: {error}")
+                self._log(f"writes and cached reads are slower until {self._path} can be created: {error}")
             self._create_at = now + CREATE_EVERY_NS
         finally:
             with suppress(OSError):
