@@ -441,10 +441,16 @@ def ephemeral_directory() -> Path:
             base = Path("/var/tmp")
     for left in base.glob(f"{_PRIVATE}*"):
         _remove_leftover(left)
+    path = base.absolute() / f"{_PRIVATE}{os.getpid()}-{os.urandom(4).hex()}"
     try:
-        return Path(tempfile.mkdtemp(prefix=f"{_PRIVATE}{os.getpid()}-", dir=base))
+        path.mkdir(mode=0o700)
     except OSError as error:
         raise run_files.unwritable(base, error) from None
+    except BaseException:  # Ctrl-C; `mkdtemp` would leave a directory whose name it has not returned
+        with suppress(OSError):
+            path.rmdir()
+        raise
+    return path
 
 
 def _remove_leftover(path: Path) -> None:

@@ -15,6 +15,7 @@ import os
 import select
 import threading
 import weakref
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack
@@ -26,7 +27,17 @@ from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
 from zcluster.admin.gateway import wait_gateway
 from zcluster.admin.operations import wait_started
-from zcluster.config import Balance, ClusterSpec, Durability, Engine, Settings, Transport, load_spec, make_settings
+from zcluster.config import (
+    Balance,
+    ClusterSpec,
+    Durability,
+    Engine,
+    Settings,
+    Transport,
+    load_spec,
+    make_settings,
+    socket_directory,
+)
 from zcluster.errors import Conflict, Error, NotRunning
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -129,20 +140,22 @@ class LocalCluster(Cluster):
         self._closed = True
         self._closing = threading.Lock()
         changes: dict[str, Any] = {}
-        if restore is not None:
-            spec = _restore(Path(restore), data_dir, given)
-        elif data_dir is None:
-            path = ephemeral_directory()
-            try:
-                spec = create(path.name[:64], wanted, directory=path, ephemeral=True)
-            except BaseException:
-                run_files.remove_tree(path)
-                raise
-        else:
-            spec = _open_kept(Path(data_dir), wanted)
-            changes = msgspec.structs.asdict(wanted)
-        super().__init__(spec.directory)
-        self._closed = False
+        private = None
+        try:  # Ctrl-C at any point must remove the private directory
+            if data_dir is None:
+                private = ephemeral_directory()
+                spec = _create_private(private, wanted, given, restore)
+            elif restore is not None:
+                spec = _restore(restore, "local", Path(data_dir).expanduser().absolute(), given)
+            else:
+                spec = _open_kept(Path(data_dir), wanted)
+                changes = msgspec.structs.asdict(wanted)
+            super().__init__(spec.directory)
+            self._closed = False
+        except BaseException:
+            if private is not None:
+                _remove_unstarted(private)
+            raise
         try:
             self._owner = system.owner_text()
             if not self.control.start_stopped(changes, owner=self._owner):
@@ -220,21 +233,31 @@ def _close_all() -> None:
         cluster.close()
 
 
-def _restore(backup: Path, data_dir: str | os.PathLike[str] | None, given: dict[str, Any]) -> ClusterSpec:
-    """Create a stopped cluster from a backup, in a new private directory or in the user's `data_dir`."""
+def _create_private(
+    path: Path, wanted: Settings, given: dict[str, Any], backup: str | os.PathLike[str] | None
+) -> ClusterSpec:
+    """Create a stopped cluster in a new private directory, empty or from a backup."""
+    name = path.name[:64]
+    if backup is None:
+        return create(name, wanted, directory=path, ephemeral=True)
+    return _restore(backup, name, path, given, ephemeral=True)
+
+
+def _restore(
+    backup: str | os.PathLike[str], name: str, path: Path, given: dict[str, Any], *, ephemeral: bool = False
+) -> ClusterSpec:
+    """Create a stopped cluster from a backup."""
     from zcluster.admin.restore import seed_from_backup
 
-    backup = backup.expanduser().absolute()
-    if data_dir is not None:
-        spec, _ = seed_from_backup(backup, "local", Path(data_dir).expanduser().absolute(), given)
-    else:
-        path = ephemeral_directory()
-        try:
-            spec, _ = seed_from_backup(backup, path.name[:64], path, given, ephemeral=True)
-        except BaseException:
-            run_files.remove_tree(path)
-            raise
+    spec, _ = seed_from_backup(Path(backup).expanduser().absolute(), name, path, given, ephemeral=ephemeral)
     return spec
+
+
+def _remove_unstarted(path: Path) -> None:
+    """Remove a private directory whose cluster may be incomplete, and the directory for its sockets."""
+    with suppress(Error, OSError):  # there may be no place for sockets, which is then the error being handled
+        run_files.remove_sockets(path, socket_directory(path))
+    run_files.remove_tree(path)
 
 
 def _open_kept(path: Path, wanted: Settings) -> ClusterSpec:

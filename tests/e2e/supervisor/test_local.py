@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import signal
 import subprocess
 import sys
@@ -233,3 +234,22 @@ def test_down_gives_a_kept_cluster_its_timeout(home: Path, tmp_path: Path) -> No
     cluster = LocalCluster(nodes=1, workers=0, data_dir=tmp_path / "kept")
     assert cluster.down(timeout=0)
     assert [event["reason"] for event in cluster.events() if event["event"] == "died"] == ["SIGKILL", "SIGKILL"]
+
+
+@pytest.mark.parametrize(
+    "step", ["pathlib.Path.mkdir", "zcluster.admin.local.create", "zcluster.admin.access.load_spec"]
+)
+def test_ctrl_c_while_a_private_cluster_is_created_leaves_nothing(step, private_home, monkeypatch):
+    original = pkgutil.resolve_name(step)
+
+    def finish_and_interrupt(*arguments, **options):
+        result = original(*arguments, **options)
+        if list(private_home.glob("*")):
+            monkeypatch.setattr(step, original)
+            raise KeyboardInterrupt
+        return result
+
+    monkeypatch.setattr(step, finish_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        LocalCluster(nodes=1, workers=0)
+    assert list(private_home.iterdir()) == []
