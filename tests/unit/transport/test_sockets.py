@@ -72,6 +72,8 @@ def test_sockets_are_made_in_one_place() -> None:
         "cli/lock_processes.py",
         "platform/linux.py",
         "platform/portable/exits.py",
+        "supervisor/children.py",  # through `system.forking`, before the supervisor has a socket
+        "system/forking.py",
         "tasks/worker/fork_safety.py",
         "tasks/worker/fork_server.py",
         "tasks/worker/zygote.py",
