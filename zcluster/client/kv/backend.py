@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from asyncio import Future
 
     from zcluster.base.types import Nanoseconds
+    from zcluster.cached_reads.copies import Copy, ReadOp
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
     from zcluster.client.session import ClientSession
 
@@ -82,6 +83,10 @@ class Backend(BaseBackend):
 
     `size_bytes` is an estimate of the encoded operations, for batching. `timeout` is in seconds.
     """
+
+    def copy_finder(self) -> Callable[[ReadOp], Copy | None]:
+        """Return a function that finds the valid copy of a cached read, in less time than `read` takes to return it."""
+        return lambda op: None
 
     @abstractmethod
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:

@@ -82,6 +82,7 @@ class KV(metaclass=HidesInternals):
     def _attach(self, backend: Backend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings, backend.place, backend)
+        self._find_copy = backend.copy_finder()
         self.has_locks = False
 
     def put(
@@ -116,8 +117,14 @@ class KV(metaclass=HidesInternals):
         if meta:
             versioned: Versioned = self._run(*self._builder.get_meta(key), timeout, consistency)
             return versioned
+        value: bytes | None
+        if consistency == "cached" and type(key) is str:  # a key that has a copy has passed the checks before
+            copy = self._find_copy((wire.OP_GET, key))
+            if copy is not None:
+                value = copy.result
+                return value
         op, _ = self._builder.get(key)
-        value: bytes | None = self.backend.read(op, consistency, timeout)
+        value = self.backend.read(op, consistency, timeout)
         return value
 
     def revision(self, *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:

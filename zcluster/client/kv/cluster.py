@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.cached_reads.copies import REVISION_READ, ReadOp
+from zcluster.cached_reads.copies import REVISION_READ, Copy, ReadOp
 from zcluster.cached_reads.reader import TableReader
 from zcluster.client.connection import DAMAGED, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
@@ -151,6 +151,9 @@ class ClusterBackend(BaseClusterBackend, Backend):
             if not connection.is_abandoned:
                 raise
         return self.read(op, consistency, timeout)
+
+    def copy_finder(self) -> Callable[[ReadOp], Copy | None]:
+        return self._copies.find
 
     def _read_and_keep(self, op: ReadOp, timeout: float) -> Any:
         """Make a linearizable read, and keep a copy of its result if the change table can vouch for it."""
