@@ -117,14 +117,13 @@ class KV(metaclass=HidesInternals):
         if meta:
             versioned: Versioned = self._run(*self._builder.get_meta(key), timeout, consistency)
             return versioned
-        value: bytes | None
         if consistency == "cached" and type(key) is str:  # a key that has a copy has passed the checks before
             copy = self._find_copy((wire.OP_GET, key))
             if copy is not None:
-                value = copy.result
-                return value
+                kept: bytes | None = copy.result
+                return kept
         op, _ = self._builder.get(key)
-        value = self.backend.read(op, consistency, timeout)
+        value: bytes | None = self.backend.read(op, consistency, timeout)
         return value
 
     def revision(self, *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
