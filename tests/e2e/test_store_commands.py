@@ -89,10 +89,10 @@ def test_watch_has_a_line_for_each_change(client: zcluster.Client) -> None:
 
 
 def test_watch_of_forgotten_changes_is_6(client: zcluster.Client) -> None:
-    with client.kv.pipeline() as pipeline:
-        for number in range(100):
-            pipeline.put(f"k{number}", b"")
-    assert run("watch --since 0 --limit 1").exit_code == 6
+    since = client.kv.revision()
+    for number in range(40):  # not in a pipeline: the history keeps the latest batch whole, however long it is
+        client.kv.put(f"k{number}", b"")
+    assert run(f"watch --since {since} --limit 1").exit_code == 6
 
 
 def test_watch_shows_previous_values_and_ends(client: zcluster.Client) -> None:
