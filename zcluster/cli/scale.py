@@ -15,6 +15,7 @@ from zcluster.text.formatting import plural
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.base.problems import ChangeStep
+    from zcluster.status.records import ActorStatus
 
 
 @verb("scale")
@@ -83,7 +84,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
 
 
 def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
-    """Name the actors whose workers are about to be removed, and ask on a terminal.
+    """Name the actors and replicas whose workers are about to be removed, and ask on a terminal.
 
     Raises:
         click.Abort: The user has declined.
@@ -99,7 +100,19 @@ def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: in
     staying = {None, *(f"n{node + 1}.w{index + 1}" for node in range(kept.nodes) for index in range(kept.workers))}
     evicted = [actor for actor in overview.actors(cluster.directory) if actor.worker not in staying]
     for actor in evicted:
-        fate = "is constructed again on another worker" if actor.restarts_max else "ends, since it has no restarts"
-        app.say(escape(f"the actor {actor.name or actor.id} on {actor.worker} {fate}"))
+        app.say(escape(_describe_eviction(actor, has_workers=kept.workers > 0)))
     if evicted:
         app.confirm(f"Lose the state of {plural(len(evicted), 'actor')}?")
+
+
+def _describe_eviction(actor: ActorStatus, *, has_workers: bool) -> str:
+    """Say what becomes of an actor or a service's replica. `has_workers`: some workers remain after the change."""
+    place = "on another worker"
+    if not has_workers:
+        place = "once the cluster has workers"
+    if actor.service:
+        return f"the replica of the service {actor.service} on {actor.worker} is replaced {place}"
+    subject = f"the actor {actor.name or actor.id} on {actor.worker}"
+    if actor.restarts_max:
+        return f"{subject} is constructed again {place}"
+    return f"{subject} ends, since it has no restarts"

@@ -170,6 +170,7 @@ def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
                 age_seconds=round(max(0.0, now - record.created_at), 1),
                 rss_bytes=rss_bytes,
                 cause=record.cause or None,
+                service=record.service or None,
             )
         )
     return described

@@ -125,7 +125,7 @@ class Quorums(Struct, kw_only=True):
 
 
 class ActorStatus(Struct, kw_only=True):
-    """An actor. `cause` says why it ended or last lost its process."""
+    """An actor. `cause` says why it ended or last lost its process. Only a service's replica has a `service`."""
 
     id: str
     name: str | None
@@ -140,6 +140,7 @@ class ActorStatus(Struct, kw_only=True):
     age_seconds: float
     rss_bytes: int | None
     cause: str | None
+    service: str | None = None
 
 
 class JobFunction(Struct, kw_only=True):

@@ -64,6 +64,13 @@ def test_scale_names_the_actors_that_it_evicts(run: Run, ended: list[str]) -> No
         assert run("scale", *arguments).stderr.startswith("the actor model on n2.w1 is constructed again")
 
 
+def test_scale_says_that_a_replica_is_replaced(run, cluster, ended):
+    replica = ActorRecord(id="d4", class_name="serve:Model", creator=ProcessId(7, 1), worker="n3.w1", service="embed")
+    ActorFiles(cluster.directory).write(replica)
+    assert "the replica of the service embed on n3.w1 is replaced on another worker" in run("scale", "2").stderr
+    assert "on n3.w1 is replaced once the cluster has workers" in run("scale", "--workers", "0").stderr
+
+
 def test_end(run: Run, ended: list[str]) -> None:
     unknown = run("actors", "end", "model", "c3")
     assert (unknown.exit_code, ended) == (9, []) and "no actor 'c3'; list them: zcluster actors" in unknown.stderr
