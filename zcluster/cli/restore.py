@@ -89,6 +89,12 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
     app.emit({**report, "restored": manifest_fields(file, manifest), "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
     show_inactive_deployments(app, cluster.directory)
+    original_port = manifest.settings.get("gateway")
+    if original_port and not cluster.spec.settings.gateway:
+        app.say(
+            escape(f"The original cluster had an HTTP gateway on port {original_port}. ")
+            + f"To start one here: {app.command} up --gateway PORT"
+        )
     if manifest.deployments is None:
         app.say(
             "\nThis backup is of an earlier release, and does not record what was deployed. No job, schedule, service "

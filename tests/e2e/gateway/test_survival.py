@@ -156,3 +156,15 @@ def test_up_keeps_moves_and_removes_the_gateway():
             call("GET", "/kv")
     finally:
         command("down")
+
+
+def test_restore_says_that_the_gateway_is_not_started(tmp_path):
+    port = free_port()
+    backup = tmp_path / "original.zb"
+    with zcluster.LocalCluster(nodes=1, workers=0, gateway=port) as cluster:
+        cluster.backup(backup)
+    try:
+        done = subprocess.run([sys.executable, "-m", "zcluster", "restore", backup], capture_output=True, check=True)
+        assert f"gateway on port {port}. To start one here: zcluster up --gateway PORT" in done.stderr.decode()
+    finally:
+        command("down")
