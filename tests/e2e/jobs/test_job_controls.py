@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -252,15 +253,18 @@ def test_a_child_is_not_purged_while_its_parent_may_need_it(client: zcluster.Cli
 
 def test_updates_follow_a_job_until_it_ends(client: zcluster.Client, tmp_path: Path, jobs_command) -> None:
     client.jobs.pause()
-    job, seen = client.jobs.enqueue(stages, tmp_path), []
+    job, updates = client.jobs.enqueue(stages, tmp_path), []
     with pytest.raises(zcluster.Timeout):
         list(job.updates(timeout=0.1))
     for info in job.updates(WAIT_S):
         client.jobs.resume()
-        if info.progress or info.state != "running":
-            seen.append((info.state, info.progress))
-            (tmp_path / str(info.progress)).touch()
-    assert seen == [("waiting", None), ("running", "first"), ("running", "second"), ("done", "second")]
+        updates.append((info.state, info.progress))
+        (tmp_path / str(info.progress)).touch()
+    assert updates[0] == ("waiting", None)
+    assert updates[-3:] == [("running", "first"), ("running", "second"), ("done", "second")]
+    # A claimed job shows as waiting again if its process is slow to start.
+    assert set(updates[1:-3]) <= {("running", None), ("waiting", None)}
+    assert all(earlier != later for earlier, later in pairwise(updates))
     job = client.jobs.options(delay=0.5).enqueue(echo)
     lines = z(*jobs_command, "show", job.id, "--follow", "--json").stdout.splitlines()
     assert [json.loads(line)["state"] for line in lines].index("done") == len(lines) - 1
