@@ -26,6 +26,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.base.permissions import share
+from zcluster.platform.clock import monotonic_ns
 from zcluster.text.escaping import escape_json
 
 FILE: Final = "logs/events.jsonl"
@@ -39,7 +40,7 @@ Event = dict[str, Any]
 
 def new_event(event: str, node: str | None, facts: dict[str, Any]) -> Event:
     """Create an event with the current time. Fields whose value is None are omitted."""
-    found: Event = {"time_ms": time.time_ns() // 1_000_000, "monotonic_ns": time.monotonic_ns(), "event": event}
+    found: Event = {"time_ms": time.time_ns() // 1_000_000, "monotonic_ns": monotonic_ns(), "event": event}
     if node is not None:
         found["node"] = node
     return found | {name: value for name, value in facts.items() if value is not None}
@@ -167,7 +168,7 @@ def recent(directory: Path | str) -> list[Event]:
 def is_of_this_boot(event: Event) -> bool:
     """Whether the event was recorded since the last boot, so that its monotonic time is comparable with ours."""
     at = event.get("monotonic_ns")
-    clocks_ns = time.time_ns() - time.monotonic_ns()
+    clocks_ns = time.time_ns() - monotonic_ns()
     return type(at) is int and abs(event["time_ms"] * 1_000_000 - at - clocks_ns) <= CLOCKS_APART_NS
 
 

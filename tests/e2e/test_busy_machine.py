@@ -39,9 +39,8 @@ def late_wakeups(monkeypatch: pytest.MonkeyPatch) -> None:
         return system_poll(poller, timeout)
 
     monkeypatch.setattr(zmq.Poller, "poll", poll)
-    clock = Mock(wraps=time, monotonic=lambda: system_clock() + LATE_S * len(waits))
     for module in ("system.ask", "admin.operations", "admin.backup"):
-        monkeypatch.setattr(f"zcluster.{module}.time", clock)
+        monkeypatch.setattr(f"zcluster.{module}.monotonic", lambda: system_clock() + LATE_S * len(waits))
 
 
 @pytest.mark.usefixtures("late_wakeups")

@@ -244,7 +244,7 @@ def test_without_a_majority_an_unchanged_key_is_served(cluster, client, sent):
 def test_a_table_that_vanished_with_the_only_node_is_left(frozen_clock, sent, monkeypatch):
     """No process is left that could retire the file, so the client must notice by itself."""
     if frozen_clock:
-        monkeypatch.setattr(reader, "_monotonic_ns", lambda: 1 << 60)
+        monkeypatch.setattr(reader, "monotonic_ns", lambda: 1 << 60)
     with zcluster.LocalCluster(nodes=1, workers=0) as alone, alone.connect() as client:
         until(lambda: is_served_from_a_copy(client, "key", sent))
         table_of(alone).unlink()

@@ -19,6 +19,7 @@ from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.shipping.payload import load_exception
 from zcluster.system.ask import ask
 from zcluster.tasks import queries
@@ -119,10 +120,10 @@ def _wait(
 
 def _polls(timeout_s: float | None) -> Iterator[None]:
     """Yield at once, and then after pauses of a tenth of the time that has passed, until the time is up."""
-    began = time.monotonic()
+    began = monotonic()
     while True:
         yield
-        elapsed_s = time.monotonic() - began
+        elapsed_s = monotonic() - began
         if timeout_s is not None and elapsed_s >= timeout_s:
             return
         time.sleep(min(max(POLL_S_MIN, elapsed_s / 10), POLL_S_MAX))
@@ -169,9 +170,9 @@ def end_all(
                 break
         else:
             raise _no_effect(spec, "the actor may still be running", timeout_s)
-    give_up_at = time.monotonic() + EXIT_S
+    give_up_at = monotonic() + EXIT_S
     for actor_id in actor_ids if wait else ():
-        _wait(spec, actor_id, lambda now: now.state == DEAD, give_up_at - time.monotonic())
+        _wait(spec, actor_id, lambda now: now.state == DEAD, give_up_at - monotonic())
     return living
 
 

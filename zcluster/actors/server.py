@@ -16,7 +16,6 @@ import inspect
 import select
 import socket
 import threading
-import time
 import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Generator
@@ -48,6 +47,7 @@ from zcluster.actors.sender import Sender, flush_before_sending
 from zcluster.actors.stacks import Survey
 from zcluster.errors import CallCycle, Conflict, Unpicklable, WrongType
 from zcluster.platform import peers
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks import interrupt
@@ -100,7 +100,7 @@ class IncomingCall:
         self.caller = caller
         self.request = request
         self.buffers = buffers
-        self.arrived_at = time.monotonic_ns()
+        self.arrived_at = monotonic_ns()
         self.announced = False
         self.task: asyncio.Task[Any] | None = None
         self.sender: Sender | None = None
@@ -363,7 +363,7 @@ class Server:
         assert call.sender is not None
         with self.channel.lock:
             self._running.discard(call)
-            call.arrived_at = time.monotonic_ns()
+            call.arrived_at = monotonic_ns()
             if not call.sender.may_continue():
                 call.sender.resume = partial(self._enqueue, call)
                 return None

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator, Sized
@@ -32,6 +31,7 @@ from zcluster.adapters.results import (
     with_inputs,
 )
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
+from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
@@ -394,7 +394,7 @@ class AdapterMap:
     def __init__(self, backend: AdapterBackend, request: MapRequest) -> None:
         self._backend = backend
         self._request = request._replace(iterables=())  # `_unsent` alone keeps the inputs
-        self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
+        self._deadline = None if request.timeout is None else monotonic() + request.timeout
         iterables, buffersize = request.iterables, request.buffersize
         workers = max(1, backend.count_workers())
         length = min(len(iterable) if isinstance(iterable, Sized) else 0 for iterable in iterables)
@@ -427,7 +427,7 @@ class AdapterMap:
 
     def _outcomes(self, items: list[Any], future: AdapterFuture[Any]) -> Iterator[tuple[Any, BaseException | None]]:
         """Yield the (result, error) of each item of a chunk."""
-        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        left_s = None if self._deadline is None else max(0.0, self._deadline - monotonic())
         try:
             _, results, failures = future.result(left_s)
         except (WorkerDied, Unpicklable) as error:

@@ -28,6 +28,7 @@ from zcluster.base.internals import HidesInternals
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NotRunning, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
@@ -100,7 +101,7 @@ class Control:
         """
         fence.check(self.directory)
         guests.require_owner(self.directory, _MANAGE)
-        give_up = time.monotonic() + START_TIMEOUT_S
+        give_up = monotonic() + START_TIMEOUT_S
         while True:
             found = self.supervisor()
             if found is not None and system.lacks_interpreter(found.pid):  # it cannot start processes
@@ -202,7 +203,7 @@ class Control:
             with suppress(OSError):  # the directory is not writable, which `prepare_start` reports
                 held.append(run_files.lock(self.directory / run_files.CREATION_LOCK, wait=True))
             spec = load_spec(self.directory)
-            began = time.monotonic()
+            began = monotonic()
             while not self.running():
                 try:
                     lock = run_files.lock(self.directory / "lock")
@@ -232,7 +233,7 @@ class Control:
             Error: The supervisor could not start.
         """
         guests.require_owner(self.directory, "start it")
-        began = time.monotonic()
+        began = monotonic()
         while True:
             try:
                 spawn_supervisor(self.directory, owner=owner)
@@ -250,12 +251,12 @@ class Control:
             Conflict: The monotonic time `give_up` has passed.
         """
         found = self.supervisor()
-        if found is None and time.monotonic() - began > RUN_FILE_S:
+        if found is None and monotonic() - began > RUN_FILE_S:
             found = self._find_supervisor()
         if found is not None:
             found.close()
             return True
-        if time.monotonic() > give_up:
+        if monotonic() > give_up:
             raise Conflict(f"{self.directory}: another supervisor runs this cluster, and it neither responds nor exits")
         time.sleep(0.02)
         return False
@@ -284,12 +285,12 @@ class Control:
             return self._status_for_guest(timeout)
         if verb in ("stop", "restart", "down"):
             timeout += self._extra_grace_s()
-        give_up = time.monotonic() + timeout
+        give_up = monotonic() + timeout
         body = wire.encode([verb, arguments])
 
         def heard(text: str, steps: list[Any] | None = None) -> float:
             nonlocal give_up
-            give_up = time.monotonic() + timeout
+            give_up = monotonic() + timeout
             if progress is not None and text:
                 older = [{"code": "reported", "facts": {"reason": text}}]
                 progress(msgspec.convert(steps or older, tuple[ChangeStep, ...]))
@@ -310,7 +311,7 @@ class Control:
                 if ok:
                     return dict(result)
                 raise typed_error(*result)
-            if time.monotonic() >= give_up:
+            if monotonic() >= give_up:
                 raise Timeout(
                     f"the supervisor of {spec.name!r} did not answer {verb!r} within {duration_text(timeout)}"
                 )
@@ -332,15 +333,15 @@ class Control:
             NoPermission: The sockets are out of reach, or the supervisor has died and only the owner can replace it.
             Timeout: The supervisor did not answer in time.
         """
-        spec, give_up = load_spec(self.directory), time.monotonic() + timeout
-        while time.monotonic() < give_up:
+        spec, give_up = load_spec(self.directory), monotonic() + timeout
+        while monotonic() < give_up:
             if not self.running():
                 raise NotRunning(f"cluster {spec.name!r} is not running; its owner can start it")
             guests.require_reachable(spec)
             identity = run_files.read_run_file(self.directory, "supervisor")
             if identity is None or system.living(identity) is None:
                 guests.require_owner(self.directory, "replace its supervisor, which has died (`status` does that)")
-            attempt_end = min(give_up, time.monotonic() + ANSWER_S)
+            attempt_end = min(give_up, monotonic() + ANSWER_S)
             answer = self._exchange(spec, None, wire.encode(["status", {}]), attempt_end, lambda *_: give_up)
             if answer is not None:
                 ok, result = answer
@@ -377,7 +378,7 @@ class Control:
             if supervisor is not None:
                 poller.register(supervisor.pidfd, zmq.POLLIN)
             poller.register(socket, zmq.POLLOUT)
-            while (left_s := give_up - time.monotonic()) > 0:
+            while (left_s := give_up - monotonic()) > 0:
                 ready = dict(poller.poll(system.poll_ms(left_s)))
                 events = ready.get(socket, 0)
                 if events & zmq.POLLOUT:
@@ -402,7 +403,7 @@ class Control:
         Returns:
             Whether any was running.
         """
-        give_up = time.monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
+        give_up = monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
         try:
             supervisor = self.ensure()
         except NotRunning:
@@ -415,7 +416,7 @@ class Control:
             if successor := self.supervisor():  # it may have been replaced meanwhile
                 supervisor.close()
                 supervisor = successor
-            if not supervisor.exited(max(0.0, give_up - time.monotonic())):
+            if not supervisor.exited(max(0.0, give_up - monotonic())):
                 supervisor.signal(signal.SIGKILL)
                 again = f"{config.command(self.directory)} down"
                 raise Timeout(f"{self.directory}: some processes did not stop in time; try again: {again}")
@@ -566,17 +567,17 @@ class Access(metaclass=HidesInternals):
         Raises:
             Timeout: No node leads within `timeout` seconds.
         """
-        give_up = time.monotonic() + timeout
+        give_up = monotonic() + timeout
         if (leader := self.leader_name()) is not None:
             return leader
         with listening(self.spec, [node.name for node in self.spec.nodes]) as connections:
             while True:
-                if time.monotonic() >= give_up:
+                if monotonic() >= give_up:
                     what = f"no {self.spec.leader_word} within {duration_text(timeout)}"
                     raise Timeout(f"{what}; see: {config.command(self.directory)} status")
-                look_at = min(give_up, time.monotonic() + LOOK_LEADER_S)
+                look_at = min(give_up, monotonic() + LOOK_LEADER_S)
                 while not _announces_itself(self.spec, connections):
-                    left_s = look_at - time.monotonic()
+                    left_s = look_at - monotonic()
                     if left_s <= 0:
                         break
                     connections.pump(left_s)
@@ -590,12 +591,12 @@ class Access(metaclass=HidesInternals):
         Raises:
             Timeout: The node does not answer within `timeout` seconds.
         """
-        give_up = time.monotonic() + timeout
+        give_up = monotonic() + timeout
         with listening(self.spec, [node]) as connections:
             while not connections.announced:
-                if time.monotonic() >= give_up:
+                if monotonic() >= give_up:
                     raise Timeout(f"{node} did not answer within {duration_text(timeout)}")
-                connections.pump(give_up - time.monotonic())
+                connections.pump(give_up - monotonic())
 
 
 def installed_version() -> str:

@@ -28,6 +28,7 @@ from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.errors import Degraded, InvalidInput, Timeout
 from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
+from zcluster.platform.clock import monotonic
 from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.disk import PosixDisk
@@ -59,7 +60,7 @@ def backup(
     if node is not None:
         node = resolve(access, node)[0]
         access.require_answering(node, "be backed up")
-    began = time.monotonic()
+    began = monotonic()
     give_up = began + timeout
     covering = max(1, read_barrier(access, give_up))  # an empty log needs a checkpoint too
     source = _write_checkpoint(access, node, covering, give_up)
@@ -77,7 +78,7 @@ def backup(
             written = backup_file.stream_backup(
                 partial(_send, target), manifest, checkpoint, read_file=read_file, progress=progress
             )
-    seconds = round(time.monotonic() - began, 3)
+    seconds = round(monotonic() - began, 3)
     place = str(target) if isinstance(target, Path) else "a pipe"
     events.record(
         access.directory, "backup", source, file=place, keys=written.keys, index=written.index, seconds=seconds
@@ -131,7 +132,7 @@ def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up
         candidates = still()[::-1]
         candidates.sort(key=lambda name: name == leader)
     for left, name in zip(range(len(candidates), 0, -1), candidates, strict=True):
-        wait_s = max(0.1, give_up - time.monotonic())
+        wait_s = max(0.1, give_up - monotonic())
         working = _while_written(access.spec.data_directory(name) / "checkpoints", wait_s / left, still)
         question = wire.encode([covering])
         answers = ask(access.spec, [name], wire.CHECKPOINT, question, timeout_s=wait_s, still=working)
@@ -151,14 +152,14 @@ def _while_written(checkpoints: Path, patience_s: float, still: Callable[[], lis
 
     A node that makes progress is not abandoned for another one, which would have to start over.
     """
-    seen, changed_at = 0, time.monotonic()
+    seen, changed_at = 0, monotonic()
 
     def working() -> list[str]:
         nonlocal seen, changed_at
         with suppress(OSError):  # the file has just been renamed
             size_bytes = sum(path.stat().st_size for path in checkpoints.iterdir())
             if size_bytes != seen:
-                seen, changed_at = size_bytes, time.monotonic()
-        return still() if time.monotonic() - changed_at < patience_s else []
+                seen, changed_at = size_bytes, monotonic()
+        return still() if monotonic() - changed_at < patience_s else []
 
     return working

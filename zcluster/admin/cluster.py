@@ -8,7 +8,6 @@ supervisor and the replicas carry out its requests.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import Status
 from zcluster.system import deployments, guests, run_files
@@ -309,7 +309,7 @@ class Cluster(Access):
             if self._is_retiring(name) and name not in selector.split(","):
                 continue
             names.append(name)
-            began = time.monotonic()
+            began = monotonic()
             progress(name, None)
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
@@ -318,7 +318,7 @@ class Cluster(Access):
                     self.wait_leader(30)
             elif name == deployments.GATEWAY:
                 wait_gateway(self.control)
-            progress(name, time.monotonic() - began)
+            progress(name, monotonic() - began)
         if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
         if selector == "all":
@@ -361,9 +361,9 @@ class Cluster(Access):
             Timeout: The node does not respond in time. It is raised at once, with the reason, if the node refuses to
                 start.
         """
-        give_up = time.monotonic() + RESTART_S
+        give_up = monotonic() + RESTART_S
         see = f"See: {config.command(self.directory)} logs {node}"
-        while time.monotonic() < give_up:
+        while monotonic() < give_up:
             with suppress(Timeout):
                 return self.wait(node, timeout=RESTART_LOOK_S)
             for found in look(self, measured=False).nodes:
@@ -418,12 +418,12 @@ class Cluster(Access):
                 f"an older zcluster, which cannot change the number of workers, is still running {self.name!r}; "
                 f"upgrade it without downtime, then try again: {config.command(self.directory)} restart"
             )
-        began, heard = time.monotonic(), _heard_by(progress, on_steps)
+        began, heard = monotonic(), _heard_by(progress, on_steps)
         done = self.control.call(
             "scale", timeout=(timeout or CHANGE_S) + 10, progress=heard, timeout_s=timeout, **counts
         )
         if workers is not None:
-            wait_workers(self, time.monotonic() + CHANGE_S if timeout is None else began + timeout, heard)
+            wait_workers(self, monotonic() + CHANGE_S if timeout is None else began + timeout, heard)
         return {"workers": self.spec.settings.workers} | done
 
     def scale_workers(

@@ -17,6 +17,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs.definition import locate_module
+from zcluster.platform.clock import monotonic
 from zcluster.system import deployments, guests, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.inputs import read_env_file
@@ -186,10 +187,10 @@ def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids
 
     A job, call or record that comes afterwards does not meet the old code.
     """
-    give_up = time.monotonic() + HANDOVER_S
+    give_up = monotonic() + HANDOVER_S
     old_names = [name for name, one in run_files.read_run_files(cluster.directory).items() if one.pid in old_pids]
     with Client(cluster.spec) as client:
-        while (left_s := give_up - time.monotonic()) > 0:
+        while (left_s := give_up - monotonic()) > 0:
             try:
                 queues = client.jobs.queues(timeout=left_s)
             except Error:

@@ -12,7 +12,6 @@ Clients still reach every node. `transport.faults` applies the rules to messages
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeVar
 
@@ -23,6 +22,7 @@ from zcluster.base.problems import ClusterStatus, Fix, text
 from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
+from zcluster.platform.clock import monotonic_ns
 from zcluster.status.network import Link, Network, explain_network
 from zcluster.system.ask import ask
 from zcluster.text.formatting import duration_text
@@ -272,4 +272,4 @@ def _until(seconds: float | None) -> int:
         return NEVER
     if not 0 < seconds <= SECONDS_MAX:
         raise InvalidInput(f"a network fault must last more than 0 s and at most a day, not {seconds:g} s")
-    return time.monotonic_ns() + int(seconds * 1e9)
+    return monotonic_ns() + int(seconds * 1e9)

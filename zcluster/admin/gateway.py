@@ -8,6 +8,7 @@ from typing import Final
 from zcluster import config
 from zcluster.admin.access import Control
 from zcluster.errors import Degraded, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.status.replies import GatewayProcess
 from zcluster.system.deployments import GATEWAY
 
@@ -34,8 +35,8 @@ def wait_gateway(control: Control, *, must_serve: bool = True) -> GatewayProcess
         Timeout: It is still starting.
     """
     command = config.command(control.directory)
-    give_up = time.monotonic() + START_S
-    while time.monotonic() < give_up:
+    give_up = monotonic() + START_S
+    while monotonic() < give_up:
         gateway = control.status().gateway
         if gateway is None or gateway.state == "running" or (gateway.state == "failed" and not must_serve):
             return gateway

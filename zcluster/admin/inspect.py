@@ -26,6 +26,7 @@ from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Degraded, Error
+from zcluster.platform.clock import monotonic
 from zcluster.status.digests import odd_ones
 from zcluster.status.inspection import (
     CheckpointFile,
@@ -327,9 +328,9 @@ def _check_files(
     still = cluster.still_answering()
     checks: dict[str, FileCheck] = {}
     unfinished = list(nodes)
-    give_up = time.monotonic() + timeout
+    give_up = monotonic() + timeout
     while nodes:
-        left_s = give_up - time.monotonic()
+        left_s = give_up - monotonic()
         if left_s <= 0:
             break
         answers = ask(cluster.spec, nodes, wire.CHECK_FILES, question, timeout_s=left_s, still=still)
@@ -337,7 +338,7 @@ def _check_files(
             name: FileCheck.read(wire.decode(body)) for name, (kind, body) in answers.items() if kind == wire.RESULT
         }
         if any(check != checks.get(name) for name, check in latest.items()):
-            give_up = time.monotonic() + timeout
+            give_up = monotonic() + timeout
         checks |= latest
         reading = [name for name, check in latest.items() if check.checked < check.files]
         unfinished = [name for name in unfinished if name in reading or name not in answers]
@@ -351,17 +352,17 @@ def _check_files(
 
 def _collect_digests(cluster: Access, timeout: float) -> tuple[Index, dict[str, str]]:
     """Return the index of a new mark, and the digest of each node that has made one there."""
-    give_up = time.monotonic() + timeout
+    give_up = monotonic() + timeout
     while True:
         index = _mark(cluster, give_up)
-        left_s = max(0.1, give_up - time.monotonic())
+        left_s = max(0.1, give_up - monotonic())
         body = wire.encode([index])
         still = cluster.still_answering()
         answers = ask(cluster.spec, still(), wire.VERIFY, body, timeout_s=left_s, still=still)
         found = {name: wire.decode(answer)[1] for name, (kind, answer) in answers.items() if kind == wire.RESULT}
         digests = {name: digest for name, digest in sorted(found.items()) if digest is not None}
         busy = len(found) > len(digests)
-        if not busy or time.monotonic() + PAUSE_S >= give_up:
+        if not busy or monotonic() + PAUSE_S >= give_up:
             return index, digests
         time.sleep(PAUSE_S)
 

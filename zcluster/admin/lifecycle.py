@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -32,6 +31,7 @@ from zcluster.admin.operations import Progress, look, wait_healthy
 from zcluster.admin.settings import change_setting
 from zcluster.config import ClusterSpec, find_directory, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
+from zcluster.platform.clock import monotonic
 from zcluster.status.plain import plain
 from zcluster.status.records import FORMAT
 from zcluster.system import guests, run_files
@@ -72,7 +72,7 @@ def up(
         NotRunning: There is no cluster at the given path.
     """
     system.require_platform()
-    began = time.monotonic()
+    began = monotonic()
     directory = find_directory(name).absolute()
     remove_stale_staging(directory.parent)
     try:
@@ -111,7 +111,7 @@ def up(
         status["gateway"] = plain(wait_gateway(cluster.control, must_serve="gateway" in settings_given))
     else:
         status["gateway"] = None
-    report = up_report(status, seconds=time.monotonic() - began, found=found, created=created)
+    report = up_report(status, seconds=monotonic() - began, found=found, created=created)
     return cluster, {**report, "started": [], "resumed": [], "gateway_changed": bool(gateway_changes), **changed}
 
 

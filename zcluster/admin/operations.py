@@ -20,6 +20,7 @@ from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, Fix, text
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.status import overview
 from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
@@ -133,7 +134,7 @@ class Steps:
     def __init__(self, spec: ClusterSpec, progress: Progress | None, began: float | None = None) -> None:
         self._spec = spec
         self._progress = progress or (lambda event, facts: None)
-        self._last = began or time.monotonic()
+        self._last = began or monotonic()
         self._todo = ["nodes", "leader", "workers"]
 
     def advance(self, connections: Connections) -> bool:
@@ -165,7 +166,7 @@ class Steps:
             self._report(status.leader, status.term)
 
     def _report(self, leader: str | None, term: int) -> None:
-        now = time.monotonic()
+        now = monotonic()
         facts = {
             "nodes": [n.name for n in self._spec.nodes],
             "leader": leader,
@@ -237,13 +238,13 @@ def wait_healthy(
         began: the monotonic time from which `progress` counts its first step. The default is now.
     """
     spec = access.spec
-    give_up = time.monotonic() + timeout
-    look_at = time.monotonic() + LOOK_HEALTHY_S
+    give_up = monotonic() + timeout
+    look_at = monotonic() + LOOK_HEALTHY_S
     steps = Steps(spec, progress, began)
     with listening(spec, [node.name for node in spec.nodes], router=True) as connections:
         while True:
-            connections.pump(max(0.0, min(give_up, look_at) - time.monotonic()))
-            now = time.monotonic()
+            connections.pump(max(0.0, min(give_up, look_at) - monotonic()))
+            now = monotonic()
             seems_ready = steps.advance(connections)
             if not seems_ready and now < min(look_at, give_up):
                 continue
@@ -260,7 +261,7 @@ def wait_healthy(
                 judged = status.summary
                 why = text(judged, config.command(access.directory))
                 raise Timeout(f"{spec.name!r} is not ready after {duration_text(timeout)}: {why}").because(judged)
-            look_at = time.monotonic() + LOOK_HEALTHY_S
+            look_at = monotonic() + LOOK_HEALTHY_S
             if seems_ready:  # the announcements are outdated: wait for new ones
                 connections.announced.clear()
                 connections.router = None
@@ -292,7 +293,7 @@ def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[Chang
             step = ChangeStep("silent", tuple(process.name for process in missing))
         else:
             step = ChangeStep("silent", ("router",))
-        if time.monotonic() >= give_up:
+        if monotonic() >= give_up:
             see = f"See: {config.command(spec.path)} status"
             raise Timeout(f"the workers are not ready yet ({text(step)}); the change continues. {see}")
         if on_steps is not None:
@@ -308,7 +309,7 @@ def _wait_version(access: Access, give_up: float) -> None:
     A value that is written earlier would not keep the revision that its `put` returned.
     """
     nodes = [node.name for node in access.spec.nodes if node.phase != LEAVING]
-    while time.monotonic() < give_up:
+    while monotonic() < give_up:
         replies = access.ask_status(nodes).nodes.values()
         known = min((reply.cluster_version_known for reply in replies), default=1)
         if len(replies) < len(nodes) or any(reply.cluster_version >= known for reply in replies):
@@ -349,14 +350,14 @@ def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, conseq
     """
     while True:
         try:
-            leader = access.wait_leader_name(max(0.0, give_up - time.monotonic()))
+            leader = access.wait_leader_name(max(0.0, give_up - monotonic()))
         except Timeout:
             break
-        wait_s = min(ASK_LEADER_S, max(ASK_LEADER_S_MIN, give_up - time.monotonic()))
+        wait_s = min(ASK_LEADER_S, max(ASK_LEADER_S_MIN, give_up - monotonic()))
         found, answer = ask(access.spec, [leader], kind, body, timeout_s=wait_s).get(leader, (0, b""))
         if found == wire.RESULT:
             return wire.decode(answer)
-        if time.monotonic() >= give_up:
+        if monotonic() >= give_up:
             break
     status = look(access, measured=False)
     role = access.spec.leader_word
@@ -382,7 +383,7 @@ def _leaderless(access: Access) -> NoQuorum | Timeout:
 
 def transfer(access: Access, selector: str, timeout: float) -> str:
     """Make the first node that the selector matches the leader, and return its name, for `Cluster.transfer`."""
-    give_up = time.monotonic() + timeout
+    give_up = monotonic() + timeout
     try:
         target = resolve(access, selector)[0]
     except NoQuorum:
@@ -404,8 +405,8 @@ def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float
     """Ask the current leader to hand over, again after each election timeout, until `target` leads."""
     ask_at = 0.0
     while True:
-        leader = access.wait_leader_name(max(0.1, give_up - time.monotonic()))
-        now = time.monotonic()
+        leader = access.wait_leader_name(max(0.1, give_up - monotonic()))
+        now = monotonic()
         if leader == target:
             return
         if now >= give_up:

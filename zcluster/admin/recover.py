@@ -40,6 +40,7 @@ from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
+from zcluster.platform.clock import monotonic
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.system import deployments, guests
@@ -112,7 +113,7 @@ def force_new(
     finding, rebuilt = _examine(cluster.spec, node)
     if rebuilt is None or rebuilt.index == 0:
         raise StorageError(f"the data of {node} has nothing to recover: {finding.problem or 'it is empty'}")
-    began = time.monotonic()
+    began = monotonic()
     spec = cluster.spec
     kept = _place_aside(cluster.directory)
     settings = with_fitting_quorum(msgspec.structs.replace(spec.settings, nodes=1, preferred_leader=""))
@@ -132,7 +133,7 @@ def force_new(
     events.record(kept, "set_aside", node, kept=kept.name)
     events.record_first(cluster.directory, "recovered", node, index=rebuilt.index, kept=kept.name)
     recovered, report = lifecycle.up(str(cluster.directory), {}, wait_s, progress)
-    seconds = round(time.monotonic() - began, 3)
+    seconds = round(monotonic() - began, 3)
     return recovered, {**report, "seconds": seconds, "lost_files": [file_name(file) for file in lost]}, kept
 
 

@@ -43,6 +43,7 @@ from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
+from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import deployments, run_files
@@ -85,7 +86,7 @@ def restore(
         Timeout: The cluster is not ready in time. It keeps running, for inspection.
         Degraded: A process cannot start. The cluster keeps running, for inspection.
     """
-    began = time.monotonic()
+    began = monotonic()
     directory = config.cluster_directory(name)
     if (directory / "cluster.json").exists():
         raise Conflict(
@@ -97,7 +98,7 @@ def restore(
         _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
     seeded(manifest)
     cluster, report = lifecycle.up(name, {}, wait_s, progress)
-    return cluster, {**report, "created": True, "seconds": round(time.monotonic() - began, 3)}, manifest
+    return cluster, {**report, "created": True, "seconds": round(monotonic() - began, 3)}, manifest
 
 
 def seed_from_backup(

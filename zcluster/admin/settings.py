@@ -22,6 +22,7 @@ from zcluster.admin.operations import look, wait_workers
 from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
 from zcluster.machines.kv.limits import LIMITS_SINCE
+from zcluster.platform.clock import monotonic
 from zcluster.status.records import Status
 from zcluster.system import guests, run_files
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
@@ -162,8 +163,8 @@ def _wait_in_force(cluster: Cluster, setting: str, value: Any) -> None:
 
     A setting that nodes do not report is in force once the leader has answered, and so is a quota that it derives.
     """
-    give_up = time.monotonic() + WAIT_S
-    while time.monotonic() < give_up:
+    give_up = monotonic() + WAIT_S
+    while monotonic() < give_up:
         status = look(cluster, measured=False)
         if getattr(cluster.spec.settings, setting) != value:
             raise Conflict(f"another command has changed {setting} to {getattr(cluster.spec.settings, setting)!r}")
@@ -184,7 +185,7 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress) -> tuple[st
     names = [due.process for due in status.due_restarts if due.setting == setting]
     names.sort(key=lambda name: name == status.leader)
     for name in names:
-        began = time.monotonic()
+        began = monotonic()
         progress(name, None)
         is_replica = name in cluster.nodes
         if is_replica:
@@ -196,6 +197,6 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress) -> tuple[st
             cluster.wait_restarted(name)
             cluster.wait_leader(WAIT_S)
         else:
-            wait_workers(cluster, time.monotonic() + WAIT_S, None)
-        progress(name, time.monotonic() - began)
+            wait_workers(cluster, monotonic() + WAIT_S, None)
+        progress(name, monotonic() - began)
     return tuple(names)

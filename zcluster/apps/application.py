@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Collection
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
@@ -17,6 +16,7 @@ from zcluster.errors import Closed
 from zcluster.jobs import definition, execute, hooks
 from zcluster.jobs.launch import Fork
 from zcluster.jobs.runner import START_S, JobRunner
+from zcluster.platform.clock import monotonic
 from zcluster.system.deployments import GRACE_S, ConsumerReport, Declared
 
 if TYPE_CHECKING:
@@ -132,12 +132,12 @@ class Application:
             Exception: The error that ended the application.
         """
         events = [*(part.serving for part in self.parts), *([] if self.jobs is None else [self.jobs.ready])]
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else monotonic() + timeout
         for event in events:
             while not event.wait(POLL_S):
                 if self.wait(0):
                     raise Closed(f"the application {self.contents.module.__name__} has ended")
-                if deadline is not None and time.monotonic() >= deadline:
+                if deadline is not None and monotonic() >= deadline:
                     return False
         return True
 

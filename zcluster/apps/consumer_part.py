@@ -19,7 +19,6 @@ from __future__ import annotations
 import math
 import pickle
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
@@ -37,6 +36,7 @@ from zcluster.coordination.steps import is_outage
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs import host as job_host
 from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
+from zcluster.platform.clock import monotonic
 from zcluster.shipping.program import Program
 from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
@@ -173,7 +173,7 @@ class ConsumerPart(Part):
         """Keep a member in each slot. Return once all members have ended after `drain` or `stop`."""
         with self._changed:
             while not self._is_draining or any(slot.life is not None for slot in self._slots):
-                now = time.monotonic()
+                now = monotonic()
                 due = min([self._tend(slot, now) for slot in self._slots])
                 longest_s = TICK_S if self._is_draining else threading.TIMEOUT_MAX
                 self._changed.wait(min(due - now, longest_s))
@@ -201,7 +201,7 @@ class ConsumerPart(Part):
 
         A member without a batch gets TICK_S more, because it is about to give up its partitions.
         """
-        if slot.began_at < math.inf or time.monotonic() > self._give_up_at + TICK_S:
+        if slot.began_at < math.inf or monotonic() > self._give_up_at + TICK_S:
             slot.life = None
 
     def _on_note(self, slot: _Slot, note: Note) -> None:
@@ -221,7 +221,7 @@ class ConsumerPart(Part):
             else:
                 slot.problem = ""
                 if note.event == "began":
-                    slot.began_at = time.monotonic()
+                    slot.began_at = monotonic()
                     slot.place = note.text
                 else:
                     slot.began_at = math.inf
@@ -244,7 +244,7 @@ class ConsumerPart(Part):
             slot.began_at = math.inf
             slot.place = ""
             slot.is_open = False
-            slot.start_at = time.monotonic() + backoff_s(slot.deaths)
+            slot.start_at = monotonic() + backoff_s(slot.deaths)
             self._changed.notify_all()
 
     def _count_death(self, slot: _Slot, error: BaseException | None) -> None:
@@ -269,13 +269,13 @@ class ConsumerPart(Part):
     def drain(self) -> None:
         """Ask the members to end after their batches, and wait until each has begun to leave."""
         with self._changed:
-            self._end_by(time.monotonic() + max(HANDOVER_S, self._host.grace_s, self.consumer.timeout / SECOND))
+            self._end_by(monotonic() + max(HANDOVER_S, self._host.grace_s, self.consumer.timeout / SECOND))
             self._changed.wait_for(lambda: all(slot.life is None or slot.is_leaving for slot in self._slots))
 
     def stop(self) -> None:
         """Have `run` interrupt the members at once."""
         with self._changed:
-            self._end_by(time.monotonic())
+            self._end_by(monotonic())
 
     def _end_by(self, moment: float) -> None:
         """Ask the members to leave, and start no more. `run` interrupts those that remain at `moment`."""
@@ -299,7 +299,7 @@ class ConsumerPart(Part):
         """Leave the group for the members that were killed before they could, as in a long call into C."""
         client = self._host.client
         keys = Keys(self.consumer.stream, self.consumer.group)
-        deadline = time.monotonic() + RELEASE_S
+        deadline = monotonic() + RELEASE_S
         for name in self._interrupted:
             steps.run(client.kv, admin.release_for(keys, name), deadline)
         steps.run(client.kv, admin.remove_dead_members(blame.Host.of(client), keys), deadline)
@@ -328,6 +328,6 @@ class ConsumerPart(Part):
             return slot.problem
         if slot.deaths >= DEATHS_MIN:
             return f"a member keeps dying: {self._last_error}"
-        if not self.consumer.timeout and time.monotonic() - slot.began_at > SLOW_S:
+        if not self.consumer.timeout and monotonic() - slot.began_at > SLOW_S:
             return f"the batch at {slot.place} has taken more than {SLOW_S:g} s; to limit that, set timeout="
         return ""

@@ -8,7 +8,6 @@ import logging
 import pickle
 import socket
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from zcluster.databases.connections import connection_care
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
 from zcluster.jobs import event_loop, host, stacks
 from zcluster.platform import peers
+from zcluster.platform.clock import monotonic_ns
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.blame import Host, reason_of
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup
@@ -170,7 +170,7 @@ class MemberLoop:
     @contextmanager
     def _attempt(self, batch: BaseBatch[Any]) -> Iterator[None]:
         """Report a batch and its outcome, and give the group the reason of a failure. Only an interruption escapes."""
-        delivery, began, self._errors = batch._delivery, time.monotonic_ns(), 0
+        delivery, began, self._errors = batch._delivery, monotonic_ns(), 0
         place = f"offset {batch[0].offset} of partition {batch.partition}"
         self._tell(Note("began", place))
         batch._may_reopen = True
@@ -188,7 +188,7 @@ class MemberLoop:
             elif interrupt.requested and not delivery.committed:
                 self._log(f"is interrupted at {place}", error)
         if interrupt.requested:
-            is_overdue = 0 < self._consumer.timeout <= time.monotonic_ns() - began
+            is_overdue = 0 < self._consumer.timeout <= monotonic_ns() - began
             overdue = RuntimeError(f"the batch took more than {self._consumer.timeout / SECOND:g} s")
             delivery.error = overdue if is_overdue else KeyboardInterrupt()  # the latter uses up no attempt
             raise interrupt.Interrupted

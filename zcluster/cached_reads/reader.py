@@ -7,7 +7,6 @@ but would kill the program with SIGBUS if the file were cut short.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -18,11 +17,11 @@ from zcluster.cached_reads import table_file
 from zcluster.cached_reads.copies import REVISION_READ, Copies, Copy, ReadOp
 from zcluster.cached_reads.table import TABLE_BYTES
 from zcluster.cached_reads.table_file import CONFIRM_EVERY_NS, TRAILER_BYTES
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 Keep = Callable[[Any], None]
 """Takes the result of a read, to keep it as a copy."""
-_monotonic_ns = time.monotonic_ns
 
 
 class _OpenTable:
@@ -38,7 +37,7 @@ class _OpenTable:
     def __init__(self, cluster: Path, cluster_id: str) -> None:
         self.cluster_id = cluster_id
         self.forks = liveness.forks
-        self.confirmed_at = _monotonic_ns()
+        self.confirmed_at = monotonic_ns()
         self._path = f"{cluster}/{table_file.relative_path(cluster_id)}"
         self._descriptor = os.open(self._path, os.O_RDONLY | table_file.OPEN_FLAGS)
         self._status = os.fstat(self._descriptor)
@@ -50,7 +49,7 @@ class _OpenTable:
 
     def confirm(self) -> bool:
         """Return whether the file still has the table's name, and if so trust it for a while longer."""
-        now = _monotonic_ns()
+        now = monotonic_ns()
         try:
             status = os.stat(self._path)
         except OSError:
@@ -83,7 +82,7 @@ class TableReader:
         if table is None:
             return None
         # A test library may have frozen the clock or set it back. Then every read confirms the name.
-        is_recent = 0 < _monotonic_ns() - table.confirmed_at < CONFIRM_EVERY_NS
+        is_recent = 0 < monotonic_ns() - table.confirmed_at < CONFIRM_EVERY_NS
         if table.forks == liveness.forks and (is_recent or table.confirm()):
             try:
                 return table.copies.find(op)

@@ -22,6 +22,7 @@ from zcluster.cached_reads.table import CELLS_OFFSET, COLUMNS, RETIRED, ROW_BYTE
 from zcluster.cached_reads.table_file import CONFIRM_EVERY_NS, FILE_BYTES
 from zcluster.config import ClusterSpec
 from zcluster.errors import StorageError
+from zcluster.platform.clock import monotonic_ns
 
 CREATE_EVERY_NS: Final[Nanoseconds] = SECOND
 """The pause after a failure to create the file."""
@@ -139,7 +140,7 @@ class TableWriter:
 
     def _create(self) -> None:
         """Give a new table the name, unless another replica is faster. The file appears complete or not at all."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if now < self._create_at:
             return
         directory = self._directory

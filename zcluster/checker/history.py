@@ -48,13 +48,13 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TextIO, cast, overload
 
 from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
+from zcluster.platform.clock import monotonic_ns
 
 if TYPE_CHECKING:
     from zcluster.client.requests import Strong
@@ -436,7 +436,7 @@ class Recorder:
         clock: Returns monotonic nanoseconds.
     """
 
-    def __init__(self, stream: TextIO | None = None, clock: Callable[[], int] = time.monotonic_ns) -> None:
+    def __init__(self, stream: TextIO | None = None, clock: Callable[[], int] = monotonic_ns) -> None:
         self._stream = stream
         self._clock = clock
         self._lock = threading.Lock()

@@ -30,7 +30,6 @@ Every order that the search finds is verified against the definition before it i
 from __future__ import annotations
 
 import re
-import time
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
@@ -40,6 +39,7 @@ from typing import Final, NamedTuple
 from zcluster.checker.history import Operation
 from zcluster.checker.linearize import OutOfTime, SearchResult
 from zcluster.checker.timeline import NEVER, Path
+from zcluster.platform.clock import monotonic
 
 
 class Special(Enum):
@@ -592,7 +592,7 @@ class JointSearch:
             if not self._queue:
                 break
             pops += 1
-            if pops - pops_at_progress > patience or (pops % _CLOCK_EVERY == 0 and time.monotonic() > self._deadline):
+            if pops - pops_at_progress > patience or (pops % _CLOCK_EVERY == 0 and monotonic() > self._deadline):
                 raise OutOfTime([self._stuck_operation()] if self._stuck else [])
             at = self._advance(heappop(self._queue)[2])
             if at.position == len(self._events):

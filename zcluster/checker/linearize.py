@@ -50,7 +50,6 @@ The search does not recurse. It keeps visited configurations, so its memory grow
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
@@ -75,6 +74,7 @@ from zcluster.checker.timeline import (
     Step,
     Timeline,
 )
+from zcluster.platform.clock import monotonic
 
 _CLOCK_EVERY: Final = 64
 _STUCK_KEPT: Final = 200
@@ -152,7 +152,7 @@ class Search:
         pops = last = furthest = 0
         while self._queue:
             pops += 1
-            if pops - last > patience or (pops % _CLOCK_EVERY == 0 and time.monotonic() > self._deadline):
+            if pops - last > patience or (pops % _CLOCK_EVERY == 0 and monotonic() > self._deadline):
                 missed = [self._missed[0], max(self._missed)] if self._missed else []
                 near = [self._events[position][0].operation for position in (self._stuck[0].position, *missed)]
                 raise OutOfTime(near)

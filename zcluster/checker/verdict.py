@@ -17,7 +17,6 @@ The search for an order is in `linearize` and `joint`; `text` and `draw` present
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -31,6 +30,7 @@ from zcluster.checker.linearize import OutOfTime, Search, SearchResult
 from zcluster.checker.prefixes import expand_prefixes
 from zcluster.checker.revisions import Contradiction, find_contradiction
 from zcluster.checker.timeline import NEVER, before_increment
+from zcluster.platform.clock import monotonic
 from zcluster.text.formatting import nanoseconds_text
 
 Result = Literal["linearizable", "not_linearizable", "undecided"]
@@ -67,13 +67,13 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     Args:
         explain: also find the window of a failing history, which may take as long again, at most SHRINK_S_MAX.
     """
-    began = time.monotonic()
+    began = monotonic()
     deadline = began + timeout_s
     operations = expand_prefixes(operations)
     groups = dict(by_component(operations))
     contradiction = find_contradiction(operations)
     if contradiction is not None:
-        return _contradicted(operations, groups, contradiction, time.monotonic() - began)
+        return _contradicted(operations, groups, contradiction, monotonic() - began)
     failed: dict[tuple[str, ...], SearchResult] = {}
     undecided: set[str] = set()
     smallest_first = sorted(groups.items(), key=lambda item: len(item[1]))  # a large group must not starve small ones
@@ -88,7 +88,7 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     window = None
     if failed and explain:
         keys = min(failed, key=lambda k: returned(failed[k].stuck))
-        window = find_window(groups[keys], failed[keys], time.monotonic() + min(max(timeout_s, 1.0), SHRINK_S_MAX))
+        window = find_window(groups[keys], failed[keys], monotonic() + min(max(timeout_s, 1.0), SHRINK_S_MAX))
     result: Result = "linearizable"
     if failed:
         result = "not_linearizable"
@@ -105,7 +105,7 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
         operations=len(operations),
         clients=len({operation.client for operation in operations}),
         keys=sum(map(len, groups)),
-        seconds=time.monotonic() - began,
+        seconds=monotonic() - began,
         failed_keys=failed_keys,
         undecided_keys=undecided_keys,
         window=window,
@@ -166,7 +166,7 @@ def _decide(operations: Sequence[Operation], deadline: float) -> SearchResult:
         try:
             return search.run(thrift=THRIFTS[turn % len(THRIFTS)], patience=patience)
         except OutOfTime as stopped:
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise
             parts = parts or _parts(operations, stopped.near)
         for _, part in zip(range(PARTS), parts, strict=False):
@@ -339,7 +339,7 @@ def find_window(operations: Sequence[Operation], searched: SearchResult, deadlin
     thin = [o for o in certain if o in thin or _name(o) in matter]
     maybe = [o for o in maybe if o.status != "ok" and _name(o) not in {_name(kept) for kept in thin}]
     try:
-        small = any_order((thin, maybe), from_start, max(deadline, time.monotonic() + 5.0), look_ahead=False)
+        small = any_order((thin, maybe), from_start, max(deadline, monotonic() + 5.0), look_ahead=False)
     except OutOfTime:
         small = searched
     return _window(thin, maybe, from_start, searched if small.linearizable else small)
@@ -450,7 +450,7 @@ def _thin(
     while True:
         position = 0
         changed = False
-        while position < len(certain) and time.monotonic() < deadline:
+        while position < len(certain) and monotonic() < deadline:
             piece = certain[position : position + size]
             rest = certain[:position] + certain[position + size :]
             weaker = [*maybe, *forget_all(piece)]
@@ -460,7 +460,7 @@ def _thin(
                 changed = True
             else:
                 position += size
-        if (size == 1 and not changed) or time.monotonic() >= deadline:
+        if (size == 1 and not changed) or monotonic() >= deadline:
             return certain, maybe
         size = max(1, size // 2)
 

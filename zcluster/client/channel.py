@@ -35,7 +35,6 @@ import errno
 import os
 import select
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -54,6 +53,7 @@ from zcluster.client.shield import (
     suppress_own_errors,
 )
 from zcluster.errors import Closed, Error, LimitReached
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
 from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors, no_threads
@@ -384,7 +384,7 @@ class Waiter:
 
     def sleep(self, give_up: Nanoseconds) -> None:
         """Sleep until `wake` is called, or until the monotonic time `give_up`."""
-        timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - time.monotonic_ns()) / 1e9)
+        timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - monotonic_ns()) / 1e9)
         self._token.acquire(timeout=timeout_s)
 
 
@@ -643,7 +643,7 @@ class Channel:
         """
         if done():
             return True
-        give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
+        give_up = NEVER if timeout_s is None else monotonic_ns() + int(timeout_s * 1e9)
         try:
             self._check()
             return self.wait_until(done, give_up)
@@ -742,7 +742,7 @@ class Channel:
                 self._until = until = until if until < give_up else give_up
             if self._after and (errand := self._take_errand()) is not None:
                 raise _BreakError(errand)
-            now = time.monotonic_ns()
+            now = monotonic_ns()
             if now >= give_up:
                 return False
             if until <= now:
@@ -784,7 +784,7 @@ class Channel:
             if sockets.unread:
                 for key in sockets.take_unread():
                     self._receive(key)
-            now = time.monotonic_ns()
+            now = monotonic_ns()
             if self._next_deadline() <= now:
                 self._on_deadline(now)
             if self._waiters.queue:
@@ -799,7 +799,7 @@ class Channel:
         sockets = self._sockets
         batch = sockets.receive(key)
         if batch:
-            socket, now = sockets.get(key), time.monotonic_ns()
+            socket, now = sockets.get(key), monotonic_ns()
             self._on_message(key, batch[0], now)
             for message in batch[1:]:
                 if sockets.get(key) is not socket:
@@ -830,7 +830,7 @@ class Channel:
         while (until := self._background_turn(is_readable)) is not None:
             while not self._driver and (errand := self._take_errand()) is not None:
                 _run_errand(errand)
-            now = time.monotonic_ns()
+            now = monotonic_ns()
             timeout_s = _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9
             is_readable = until > now and bool(self._outer.poll(timeout_s))
 
@@ -843,7 +843,7 @@ class Channel:
                 self._release()
                 return None
             if self._driver:  # it handles the deadlines; a finite sleep saves its next calls a wake-up
-                until = max(time.monotonic_ns() + DRIVER_CHECK_NS, self._next_deadline())
+                until = max(monotonic_ns() + DRIVER_CHECK_NS, self._next_deadline())
             else:
                 self._turn(self._inner.poll(0) if is_readable else ())
                 until = 0 if self._sockets.unread or self._after else self._next_deadline()

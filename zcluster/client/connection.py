@@ -11,7 +11,6 @@ The channel decides which thread drives the sockets. A connection carries the op
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -31,12 +30,12 @@ from zcluster.client.session import ClientSession, LogMessage
 from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport.sockets import Part, Security
 
 GRACE_NS: Final = 5 * SECOND
 """A caller waits this long past its timeout for the session to report the outcome."""
 DAMAGED: Final = "an exception that another thread has sent, or a lack of memory or stack, has cut a call short"
-_monotonic_ns = time.monotonic_ns
 
 
 class Sockets(Protocol):
@@ -62,7 +61,7 @@ class Connection(ABC):
     _sockets: Sockets
 
     def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
-        self._lookup = Lookup(spec, _monotonic_ns())
+        self._lookup = Lookup(spec, monotonic_ns())
         self.session = self._lookup.new_session(frames_in_flight)
 
     @property
@@ -204,7 +203,7 @@ class ThreadConnection(Connection):
         )
         self._open(self.channel)
         with self.channel.lock:
-            self._flush(_monotonic_ns())
+            self._flush(monotonic_ns())
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
@@ -243,7 +242,7 @@ class ThreadConnection(Connection):
             return
         with channel.lock:
             try:
-                now = _monotonic_ns()
+                now = monotonic_ns()
                 action(self.session, now)
                 self._flush(now)
             except BaseException as error:
@@ -258,7 +257,7 @@ class ThreadConnection(Connection):
         span_ns, slot, channel = timeout_ns(timeout), Slot(), self.channel
         with channel.lock:
             try:
-                now = _monotonic_ns()
+                now = monotonic_ns()
                 queue(request, slot, now + span_ns, *details)
                 self._flush(now)
             except BaseException as error:
@@ -322,7 +321,7 @@ class ThreadConnection(Connection):
         self._carry_out(now)
 
     def _on_writable(self, replica: int) -> None:
-        now = _monotonic_ns()
+        now = monotonic_ns()
         self.session.log_messages.append(LogMessage(INFO, "%s is connected", replica))
         self.session.connected(replica, now)
         self._flush(now)

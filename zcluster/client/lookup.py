@@ -6,7 +6,6 @@ The cluster does not send addresses to its clients: the description is in a dire
 from __future__ import annotations
 
 import os
-import time
 from contextlib import suppress
 from typing import Final
 
@@ -14,6 +13,7 @@ from zcluster.base.types import Nanoseconds, ReplicaId
 from zcluster.client.session import ClientSession, Nodes
 from zcluster.config import CLIENT, ClusterSpec, command, load_spec
 from zcluster.errors import Error, NotRunning
+from zcluster.platform.clock import monotonic_ns
 from zcluster.system.node_failures import why_nodes_failed
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
@@ -60,7 +60,7 @@ class Lookup:
 
     def _why_silent(self) -> str:
         """Explain why all or some nodes are silent. The text is cached briefly: many callers may time out at once."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if now - self._reason[0] > REREAD_NS:
             self._reason = (now, why_silent(self.spec) or why_nodes_failed(self.spec))
         return self._reason[1]

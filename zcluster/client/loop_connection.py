@@ -12,7 +12,6 @@ It uses raw sockets instead of zmq.asyncio, and one timer for the loop instead o
 from __future__ import annotations
 
 import asyncio
-import time
 import weakref
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable
@@ -26,13 +25,12 @@ from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 TURN_OPS: Final = 128
 """Flush after this many operations without waiting for the end of the turn, so that the cluster works on them while
 the loop's other tasks produce more. Smaller frames cost the nodes more than they gain."""
-
-_monotonic_ns = time.monotonic_ns
 
 
 class LoopConnection(Connection):
@@ -48,29 +46,30 @@ class LoopConnection(Connection):
         self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
         self._timeout_ns = timeout_ns(self._timeout)
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_set_at = 0.0  # by the loop's clock
         self._timer_at: Nanoseconds = NEVER
         self.sockets = SocketSet(self, self._lookup.security, probe=True)
         self._open(self.sockets)
         self._guard = _close_with_loop(weakref.ref(self))
         _start(self._guard)
         _connections.add(self)
-        self._flush(_monotonic_ns())
+        self._flush(monotonic_ns())
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, op: Op, size_bytes: int, timeout: float) -> Future[Any]:
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
         future: Future[Any] = Future(loop=self.loop)
-        self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
+        self.session.write(op, future, monotonic_ns() + self._timeout_ns, size_bytes)
         self._queued = queued = self._queued + 1
         if queued == 1:
             self._begin_turn()
         elif not queued % TURN_OPS:
-            self._flush(_monotonic_ns())
+            self._flush(monotonic_ns())
         return future
 
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        now = _monotonic_ns()
+        now = monotonic_ns()
         action(self.session, now)
         self._flush(now)
 
@@ -79,17 +78,17 @@ class LoopConnection(Connection):
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
         future: Future[Any] = Future(loop=self.loop)
-        self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
+        self.session.read(op, future, monotonic_ns() + self._timeout_ns, code, bound_ms)
         self._queued = queued = self._queued + 1
         if queued == 1:
             self._begin_turn()
         elif not queued % TURN_OPS:
-            self._flush(_monotonic_ns())
+            self._flush(monotonic_ns())
         return future
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Future[Any]:
         future: Future[Any] = Future(loop=self.loop)
-        deadline = _monotonic_ns() + timeout_ns(timeout)
+        deadline = monotonic_ns() + timeout_ns(timeout)
         if only_reads(ops):
             self.session.read_all(ops, future, deadline)
         else:
@@ -142,7 +141,7 @@ class LoopConnection(Connection):
     def _end_turn(self) -> None:
         self._queued = 0
         if not self.closed:
-            self._flush(_monotonic_ns())
+            self._flush(monotonic_ns())
 
     def _on_readable(self, descriptor: int) -> None:
         self.sockets.announced(descriptor)
@@ -157,7 +156,7 @@ class LoopConnection(Connection):
         changed = False
         for key in sockets.take_unread():
             messages = sockets.receive(key)
-            now = _monotonic_ns()
+            now = monotonic_ns()
             for message in messages:
                 self._received(key, message, now)
             freed = key in sockets.blocked and sockets.is_freed(key)
@@ -166,7 +165,7 @@ class LoopConnection(Connection):
                 session.connected(key, now)
             changed = changed or freed or bool(messages)
         if changed:
-            self._flush(_monotonic_ns())
+            self._flush(monotonic_ns())
         elif sockets.unread:
             self._receive_soon()
 
@@ -180,7 +179,7 @@ class LoopConnection(Connection):
         self._timer, self._timer_at = None, NEVER
         if self.closed:
             return
-        now = _monotonic_ns()
+        now = monotonic_ns()
         if self.session.next_deadline() <= now:
             self.session.deadline(now)
         self._carry_out(now)
@@ -191,10 +190,13 @@ class LoopConnection(Connection):
         if self.sockets.unread:
             self._receive_soon()
         due = self.session.next_deadline()
+        if now > self._timer_at and self.loop.time() < self._timer_set_at:
+            self._timer_at = NEVER  # the loop's clock went back, as at the end of a freeze, so the timer will not ring
         if due < self._timer_at:  # one timer, moved only when it would ring too late
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = due
+            self._timer_set_at = self.loop.time()
             self._timer = self.loop.call_later(max(0, due - now) / 1e9, self._on_timer)
 
     def _deliver_results(self) -> None:

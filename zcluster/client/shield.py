@@ -27,13 +27,13 @@ import os
 import queue
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
 
 from zcluster.errors import Conflict
+from zcluster.platform.clock import monotonic
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -277,7 +277,7 @@ class _Deferring:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         place = _place_of(sys._getframe().f_back)
         key = (threading.get_ident(), number)
-        now = time.monotonic()
+        now = monotonic()
         earlier = _deferred.get(key)
         is_impatient = number == _signal.SIGINT and earlier is not None and now - earlier.arrived_at >= IMPATIENT_S
         if place is _Place.OPEN or is_impatient:

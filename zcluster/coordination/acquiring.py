@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from time import time_ns as time_of_day_ns
@@ -14,6 +13,7 @@ from zcluster.coordination.line import Line
 from zcluster.coordination.queue import Claim, Entry, Queue, Ticket
 from zcluster.coordination.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
 from zcluster.errors import Closed, Error, LeaseExpired, Timeout, Unknown
+from zcluster.platform.clock import monotonic
 
 SHORT_LINE: Final = 32
 """In a line up to this length, each waiter whose time is up asks the store itself."""
@@ -39,8 +39,8 @@ def revoke(lease: Any) -> Steps[bool]:
 def describe_holders(queue: Queue, line: Line) -> Steps[str]:
     """Name the holders, for the end of an error message. The waiters of a long line share one answer."""
     obstacles: list[Entry] = line.obstacles
-    if len(line) <= SHORT_LINE or time.monotonic() > line.obstacles_at + NAMES_KEPT_S:
-        line.obstacles_at = time.monotonic()
+    if len(line) <= SHORT_LINE or monotonic() > line.obstacles_at + NAMES_KEPT_S:
+        line.obstacles_at = monotonic()
         with suppress(Error):
             obstacles = line.obstacles = yield from queue.obstacles()
     if not obstacles:
@@ -151,7 +151,7 @@ class Acquisition:
             self._check_open()
             if ready():
                 return
-            now = time.monotonic()
+            now = monotonic()
             if now < self._deadline:
                 longest = math.inf if line.rank(waiter) else FIRST_SLEEP_S
                 yield Sleep(min(self._deadline - now, longest), waiter.wakeup)
@@ -170,7 +170,7 @@ class Acquisition:
 
     def _wait_for_change(self, change: Change) -> Steps[None]:
         """Wait for a change in the store, with the line marked as blocked. Raise Taken if the time is already up."""
-        remaining = self._deadline - time.monotonic()
+        remaining = self._deadline - monotonic()
         if remaining <= 0:
             raise Taken
         self._line.block(self._waiter)
@@ -181,7 +181,7 @@ class Acquisition:
         self._check_lease()
 
     def _is_overdue(self) -> bool:
-        return time.monotonic() >= self._deadline
+        return monotonic() >= self._deadline
 
     def _must_stop(self) -> bool:
         return not self._lease.alive or self._is_overdue()

@@ -13,6 +13,7 @@ from typing import Any
 
 from zcluster.client.shield import interruptible
 from zcluster.coordination.steps import POLL_S
+from zcluster.platform.clock import monotonic
 
 
 class ObjectOwner:
@@ -30,8 +31,8 @@ class ObjectOwner:
     def enter(self, deadline: float) -> bool:
         """Wait until the object is free. Return False if it is not by `deadline`, in monotonic seconds."""
         gate = self._gate()
-        while not gate.acquire(timeout=max(0.0, min(POLL_S, deadline - time.monotonic()))):
-            if time.monotonic() >= deadline:
+        while not gate.acquire(timeout=max(0.0, min(POLL_S, deadline - monotonic()))):
+            if monotonic() >= deadline:
                 return False
             interruptible(time.sleep, 0)  # signal handlers run only here, where one that raises cannot lose the gate
         return True

@@ -7,7 +7,6 @@ import math
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
@@ -23,6 +22,7 @@ from zcluster.coordination.owners import Owner, calling_task, calling_thread
 from zcluster.coordination.queue import Entry, Queue, SemaphoreQueue
 from zcluster.coordination.steps import Steps, run, run_async
 from zcluster.errors import Closed, Conflict, Error, LeaseExpired, Timeout
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class _Claims(Generic[Guarded]):
         holding = self._find(self._caller())
         if holding is None or not holding.held:
             return 0.0
-        return max(0.0, float(holding.claim.lease.valid_until - time.monotonic_ns()) / 1e9)
+        return max(0.0, float(holding.claim.lease.valid_until - monotonic_ns()) / 1e9)
 
     @shielded
     def on_lost(self, callback: Callable[[], object]) -> None:
@@ -162,8 +162,8 @@ class _Claims(Generic[Guarded]):
         """
         check_blocking(blocking, timeout)
         if not blocking:
-            return time.monotonic()
-        return time.monotonic() + self._seconds(timeout)
+            return monotonic()
+        return monotonic() + self._seconds(timeout)
 
     def _seconds(self, timeout: float | None) -> float:
         if timeout is None:
@@ -281,7 +281,7 @@ class Holder(_Claims["Transaction"]):
         return run(self._client.kv, self._guarded_for(token))
 
     def _holders(self, timeout: float = math.inf) -> list[Entry]:
-        return run(self._client.kv, self._queue.holders(), time.monotonic() + timeout)
+        return run(self._client.kv, self._queue.holders(), monotonic() + timeout)
 
     def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
         return self._take_until(self._deadline(timeout, blocking), value, timeout, blocking)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -33,6 +32,7 @@ from zcluster.coordination.steps import (
     run_async,
 )
 from zcluster.errors import Closed, Error
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 ROUND_S: Final = 0.05
@@ -56,7 +56,7 @@ class Holding:
         self.claim = claim
         self.owner = owner
         self.handle = weakref.ref(handle)
-        self.began_at = time.monotonic()
+        self.began_at = monotonic()
         self.ended = False
         self._lost = False
         self._callbacks: list[Callable[[], object]] = []
@@ -218,18 +218,18 @@ class Holdings:
 
     def _rounds(self) -> Steps[None]:
         """Run the guard until nothing is held: release the locks of ended owners, and notice deleted keys."""
-        next_round = time.monotonic() + ROUND_S
+        next_round = monotonic() + ROUND_S
         while True:
-            yield Sleep(max(0.0, next_round - time.monotonic()))
+            yield Sleep(max(0.0, next_round - monotonic()))
             with self._mutex:
                 if not self._by_owner:
                     self._guard = None
                     return
                 starts = [holding.began_at for holding in self.all()]
             next_round = min(starts) + ROUND_S
-            if next_round > time.monotonic():  # only short turns so far
+            if next_round > monotonic():  # only short turns so far
                 continue
-            next_round = time.monotonic() + ROUND_S + ROUND_S_PER_LOCK * len(starts)
+            next_round = monotonic() + ROUND_S + ROUND_S_PER_LOCK * len(starts)
             try:
                 yield from self._release_abandoned(report=True)
                 yield from self._check_keys()
@@ -289,7 +289,7 @@ def _was_removed(claim: Claim, stored: Any, lease_existed: Any) -> bool:
     """Whether a release found its key changed, other than by a ttl that ran out while the release was on its way."""
     if isinstance(stored, Error) or stored.revision == claim.token:
         return False
-    return lease_existed is True or time.monotonic_ns() < claim.lease.valid_until
+    return lease_existed is True or monotonic_ns() < claim.lease.valid_until
 
 
 def _common_prefix(keys: Sequence[str]) -> str:

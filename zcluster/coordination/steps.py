@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
+from zcluster.platform.clock import monotonic
 
 T = TypeVar("T")
 CALL_S: Final = 10.0
@@ -116,7 +117,7 @@ def next_state(prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps
 
 def call_seconds(deadline: float) -> float:
     """The timeout of one call, for a recipe that should end at this monotonic time."""
-    return CALL_S if deadline == math.inf else min(CALL_S, max(CALL_S_MIN, deadline - time.monotonic()))
+    return CALL_S if deadline == math.inf else min(CALL_S, max(CALL_S_MIN, deadline - monotonic()))
 
 
 @shielded
@@ -155,9 +156,9 @@ def _wait(kv: Any, step: Change | Sleep) -> None:
 
 def _watch(kv: Any, awaited: Change) -> None:
     """Block until a matching change, the time limit or `stop()`. A compacted history ends the wait too."""
-    end = time.monotonic() + awaited.seconds
+    end = monotonic() + awaited.seconds
     with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
-        while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
+        while not awaited.stop() and (remaining := end - monotonic()) > 0:
             with suppress(Timeout):
                 if changes.next(timeout=min(remaining, awaited.check_s)).value is None or not awaited.removal:
                     return
@@ -198,10 +199,10 @@ async def _wait_async(kv: Any, step: Change | Sleep) -> None:
 
 
 async def _watch_async(kv: Any, awaited: Change) -> None:
-    end = time.monotonic() + awaited.seconds
+    end = monotonic() + awaited.seconds
     with suppress(Compacted):
         async with kv.watch(awaited.prefix, since=awaited.since) as changes:
-            while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
+            while not awaited.stop() and (remaining := end - monotonic()) > 0:
                 with suppress(Timeout):
                     change = await changes.next(timeout=min(remaining, awaited.check_s))
                     if change.value is None or not awaited.removal:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import time
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
@@ -21,6 +20,7 @@ from zcluster.jobs.options import Duration
 from zcluster.jobs.records import State
 from zcluster.jobs.request import template_of
 from zcluster.jobs.transitions import add_write
+from zcluster.platform.clock import monotonic
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -146,7 +146,7 @@ class AsyncJobs(BaseJobs[HasKV]):
 
     async def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """See Jobs.queues."""
-        return await run_async(self._client.kv, overview.queues(self._directory), time.monotonic() + timeout)
+        return await run_async(self._client.kv, overview.queues(self._directory), monotonic() + timeout)
 
     async def pause(self, queue: str | None = None) -> bool:
         """See Jobs.pause."""

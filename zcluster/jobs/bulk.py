@@ -21,6 +21,7 @@ from zcluster.jobs.overview import listing, read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.room import transact
 from zcluster.jobs.transitions import Write
+from zcluster.platform.clock import monotonic
 
 PAGE: Final = 200
 BATCH: Final = 25
@@ -151,8 +152,8 @@ class _Sweep:
                     yield from self._count_applied(doubted)
                     after = yield from self._page(keys, after, decide, doubted)
                 except Error as error:
-                    give_up_at = give_up_at or time.monotonic() + OUTAGE_S_MAX
-                    if not (is_outage(error) or isinstance(error, Unknown)) or time.monotonic() > give_up_at:
+                    give_up_at = give_up_at or monotonic() + OUTAGE_S_MAX
+                    if not (is_outage(error) or isinstance(error, Unknown)) or monotonic() > give_up_at:
                         error.args = (f"{self.count:,} jobs were changed; repeat the call for the rest: {error}",)
                         raise
                     yield Sleep(POLL_S)
@@ -170,11 +171,11 @@ class _Sweep:
             if write is not None:
                 writes.append(write)
         for batch in _batches(writes):
-            began = time.monotonic()
+            began = monotonic()
             if not (yield from self._commit(batch, doubted)):
                 for write in batch:
                     yield from self._commit_one(keys, write, decide, doubted)
-            yield Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (time.monotonic() - began)))
+            yield Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (monotonic() - began)))
         if self._progress is not None:
             self._progress(self.count)
         if len(page) != PAGE:

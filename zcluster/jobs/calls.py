@@ -31,6 +31,7 @@ from zcluster.jobs.records import ENDED, STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, check_size
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, shown, shown_arguments, signature_of
+from zcluster.platform.clock import monotonic
 from zcluster.text.formatting import plural
 
 PAGE: Final = 2_000
@@ -213,7 +214,7 @@ def deadline_after(timeout: float | None) -> float:
     """
     if timeout is None or timeout == math.inf:
         return math.inf
-    return time.monotonic() + options.checked_duration("timeout", timeout) / SECOND
+    return monotonic() + options.checked_duration("timeout", timeout) / SECOND
 
 
 def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
@@ -229,12 +230,12 @@ def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
             stored = _stored(job, key, (yield from read(key)))
             if stored.record.ended:
                 return stored
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 (brief,) = yield from describe([stored], job.directory)
                 break
-            yield Change(key, revision, seconds=deadline - time.monotonic())
+            yield Change(key, revision, seconds=deadline - monotonic())
         except Error as error:
-            if not is_outage(error) or time.monotonic() >= deadline:
+            if not is_outage(error) or monotonic() >= deadline:
                 raise
             yield Sleep(POLL_S)
     reason = brief.waiting_for or f"it is running, in attempt {brief.attempt}"
@@ -260,7 +261,7 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
         return None
 
     def is_late() -> bool:
-        return time.monotonic() >= deadline
+        return monotonic() >= deadline
 
     keys = QueueKeys(job.queue)
     while True:
@@ -276,7 +277,7 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
             raise Timeout(f"job {job.id!r} ({record.function}) has not ended yet: it is {record.state}")
         # Progress has a key under another prefix, which only changes while the job runs.
         longest = POLL_S if record.state == "running" else math.inf
-        yield Change(keys.jobs + job.id, revision, seconds=min(longest, deadline - time.monotonic()))
+        yield Change(keys.jobs + job.id, revision, seconds=min(longest, deadline - monotonic()))
 
 
 def result(job: Handle, deadline: float) -> Steps[Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import time
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
@@ -20,6 +19,7 @@ from zcluster.jobs.options import Duration
 from zcluster.jobs.records import State
 from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options, template_of
 from zcluster.jobs.transitions import add_write
+from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -281,7 +281,7 @@ class Jobs(BaseJobs["Client"]):
 
     def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """Return the counts, job runners, schedules and problems of each queue. Large queues are not listed for it."""
-        return run(self._client.kv, overview.queues(self._directory), time.monotonic() + timeout)
+        return run(self._client.kv, overview.queues(self._directory), monotonic() + timeout)
 
     def pause(self, queue: str | None = None) -> bool:
         """Start no further job of a queue, by default "default", until `resume`. Running jobs finish.

@@ -6,7 +6,6 @@ be repeated, and a read shows what became of it.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -31,6 +30,7 @@ from zcluster.jobs.overview import live_runners, read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.request import NewJob, Options, Template, template_of
 from zcluster.jobs.transitions import Write, add_write
+from zcluster.platform.clock import monotonic
 
 RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10
@@ -86,8 +86,8 @@ def recover(step: Callable[[Any, float], Any], job: NewJob, failure: Unknown | L
             return (yield from room.with_room(step, failure))
         except Unknown as doubt:
             failure = doubt
-    give_up_at = time.monotonic() + RESOLVE_S
-    while (timeout := give_up_at - time.monotonic()) > 0:
+    give_up_at = monotonic() + RESOLVE_S
+    while (timeout := give_up_at - monotonic()) > 0:
         try:
             return (yield lambda kv, _: step(kv, timeout))
         except Error as error:

@@ -35,6 +35,7 @@ from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.run import Run, current
 from zcluster.jobs.transitions import FRESH_CLAIM, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import NAME_ATTRIBUTE
 from zcluster.shipping.setup.environment import working_directory
 from zcluster.tasks import interrupt
@@ -214,7 +215,7 @@ class JobTask:
 
     def _attempt(self, journal: Journal, run: Run, arguments: bytes) -> Report:
         """Call the job's function inside the hooks of `around`. Return its outcome and duration."""
-        forks, began = liveness.forks, time.monotonic_ns()
+        forks, began = liveness.forks, monotonic_ns()
         try:
             with run._uncommitted.checking():
                 if self.is_async:
@@ -224,8 +225,8 @@ class JobTask:
                 else:
                     result = self._call(arguments)
         except BaseException as error:
-            return self._raised(journal, error, forks), time.monotonic_ns() - began
-        return self._returned(journal, result, forks), time.monotonic_ns() - began
+            return self._raised(journal, error, forks), monotonic_ns() - began
+        return self._returned(journal, result, forks), monotonic_ns() - began
 
     def run_guarded(self, job_id: str, claim: bytes) -> Report:
         """Like `run`, but an error becomes the outcome."""
@@ -248,7 +249,7 @@ class JobTask:
                 return unstartable(error), None
             if not isinstance(arguments, bytes):
                 return arguments, None
-            run, forks, began, task = Run(journal), liveness.forks, time.monotonic_ns(), asyncio.current_task()
+            run, forks, began, task = Run(journal), liveness.forks, monotonic_ns(), asyncio.current_task()
             current.set(run)
             with logs.error_scope(journal), connection_care(is_async=True):
                 try:
@@ -257,8 +258,8 @@ class JobTask:
                 except BaseException as error:
                     if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                         raise
-                    return self._raised(journal, error, forks), time.monotonic_ns() - began
-                return self._returned(journal, result, forks), time.monotonic_ns() - began
+                    return self._raised(journal, error, forks), monotonic_ns() - began
+                return self._returned(journal, result, forks), monotonic_ns() - began
         finally:
             self._clear_mark(mark)
 

@@ -53,6 +53,7 @@ from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
+from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, STOPPED_ON_PURPOSE
 
@@ -265,8 +266,8 @@ class QueueLoop:
 
     def _warn(self, text: str) -> None:
         """Log a warning, unless this loop has logged any within the last WARNING_INTERVAL_S."""
-        if time.monotonic() >= self._warn_at:
-            self._warn_at = time.monotonic() + WARNING_INTERVAL_S
+        if monotonic() >= self._warn_at:
+            self._warn_at = monotonic() + WARNING_INTERVAL_S
             LOGGER.warning("the job runner of queue %r %s", self._scheduler.keys.queue, text)
 
     def _leave(self) -> None:
@@ -372,8 +373,8 @@ class QueueLoop:
         if scheduler.owned != self._owned:
             self._owned = scheduler.owned
             LOGGER.info("queue %r: running %s", scheduler.keys.queue, ", ".join(self._owned) or "no new jobs")
-        if time.monotonic() >= self._workers_at:
-            self._workers_at = time.monotonic() + 2 * SLEEP_MAX_S
+        if monotonic() >= self._workers_at:
+            self._workers_at = monotonic() + 2 * SLEEP_MAX_S
             scheduler.workers = max(1, self._count_workers())
         for parent in scheduler.sweeper.parents_to_check(time.time_ns()):
             if not self._exists(parent):
@@ -424,7 +425,7 @@ class QueueLoop:
         submitted = [entry for entry in start if entry.id in self._futures]
         if len(submitted) > CALLBACKS_MAX:
             self._polled += submitted[:-1]
-            self._poll_until = time.monotonic() + TASK_POLL_FOR_S
+            self._poll_until = monotonic() + TASK_POLL_FOR_S
             del submitted[:-1]
         self._add_callbacks(submitted)
         if start and self._interrupting:  # `interrupt` may have missed them
@@ -458,7 +459,7 @@ class QueueLoop:
                 self._on_task_end(entry)
             else:
                 self._polled.append(entry)
-        if time.monotonic() > self._poll_until:
+        if monotonic() > self._poll_until:
             self._add_callbacks(self._polled)
             self._polled = []
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import CancelledError
@@ -27,6 +26,7 @@ from zcluster.jobs import host, stacks
 from zcluster.jobs.execute import has_leaked
 from zcluster.jobs.journal import LOGGER
 from zcluster.platform import Wakeup, peers
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import Program
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
@@ -134,7 +134,7 @@ class _Process:
         self.connection: socket.socket | None = None
         self.watched: set[int] = set()
         self.is_retired = False  # it gets no further runs
-        self.idle_since = time.monotonic_ns()
+        self.idle_since = monotonic_ns()
         self.give_up_at: Nanoseconds = NEVER
         self.first_memory_bytes = 0
         address = peers.new_address(NAME)
@@ -233,7 +233,7 @@ class OwnProcesses:
     def _serve(self) -> None:
         """Enforce limits, hand out runs and handle events, until the group is closing and has no process left."""
         while True:
-            now = time.monotonic_ns()
+            now = monotonic_ns()
             for process in self._processes:
                 self._enforce_limits(process, now)
             self._hand_out(now)

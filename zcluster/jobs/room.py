@@ -21,6 +21,7 @@ from zcluster.jobs import records, transitions
 from zcluster.jobs.overview import listing, queue_names, read
 from zcluster.jobs.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
 from zcluster.jobs.transitions import Write, add_write
+from zcluster.platform.clock import monotonic
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
@@ -47,8 +48,8 @@ def measure_fill(spec: ClusterSpec, changes: Callable[[], int], end: threading.E
     while not end.wait(GAUGE_S):
         changes_before = changes_seen
         changes_seen = changes()
-        if changes_seen != changes_before or time.monotonic() >= idle_until:
-            idle_until = time.monotonic() + GAUGE_IDLE_S
+        if changes_seen != changes_before or monotonic() >= idle_until:
+            idle_until = monotonic() + GAUGE_IDLE_S
             with suppress(Error, OSError):
                 yield _fill(spec)
 
@@ -114,11 +115,11 @@ class _Surveys:
 
     def run(self) -> Steps[tuple[list[_Ended], int]]:
         """Return the result of `_survey`. Soon after a slow survey that found nothing, return no jobs instead."""
-        began = time.monotonic()
+        began = monotonic()
         if began < self._not_before:
             return [], self._failed
         history, self._failed = yield from _survey()
-        took_s = time.monotonic() - began
+        took_s = monotonic() - began
         if not history and took_s > SLOW_SURVEY_S:
             self._not_before = began + 10 * took_s
         return history, self._failed

@@ -44,6 +44,7 @@ from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
+from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -132,7 +133,7 @@ class Run:
         """
         journal = self._journal
         data = journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
-        if time.monotonic() < self._progress_at:
+        if monotonic() < self._progress_at:
             return
         transaction = journal.transaction()
         transaction.put(journal.data.progress, data)
@@ -142,7 +143,7 @@ class Run:
         except (Timeout, Unknown):
             pass  # a slow store may still apply it, and has held this run up for long enough
         except UNAVAILABLE:
-            self._progress_at = time.monotonic() + PROGRESS_PAUSE_S
+            self._progress_at = monotonic() + PROGRESS_PAUSE_S
 
     # -- steps --------------------------------------------------------------------------------------------------------
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

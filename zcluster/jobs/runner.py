@@ -22,6 +22,7 @@ from zcluster.jobs.loop import QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
+from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -210,7 +211,7 @@ class JobRunner:
             if request == "loop ended":
                 alive -= 1
             if give_up_at is None and (request == "stop" or self._error is not None):
-                give_up_at = time.monotonic() + STOP_S
+                give_up_at = monotonic() + STOP_S
                 for loop in self._loops:
                     threading.Thread(target=loop.interrupt, name="zcluster-cancel", daemon=True).start()
         for loop in self._loops:
@@ -231,7 +232,7 @@ class JobRunner:
     def _next_timeout(self, give_up_at: float | None) -> float | None:
         """Return how long `_supervise` may wait for a request. Until the job runner is ready, it polls the loops."""
         if give_up_at is not None:
-            return max(0.0, give_up_at - time.monotonic())
+            return max(0.0, give_up_at - monotonic())
         if self.ready.is_set():
             return None
         return 0.005
@@ -281,7 +282,7 @@ class JobRunner:
 
     def wait_idle(self, timeout: float | None = None) -> bool:
         """Wait until none of its jobs is running or ready to start, and return whether that happened in time."""
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else monotonic() + timeout
         while True:
             commits = [loop.commits for loop in self._loops]
             for loop in self._loops:
@@ -305,7 +306,7 @@ class JobRunner:
         Raises:
             Exception: The error that ended the job runner.
         """
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else monotonic() + timeout
         return self._wait_for(self.ready, deadline)
 
     def _wait_for(self, event: threading.Event, deadline: float | None) -> bool:
@@ -317,12 +318,12 @@ class JobRunner:
         while True:
             poll_s = 0.1
             if deadline is not None:
-                poll_s = min(poll_s, max(0.0, deadline - time.monotonic()))
+                poll_s = min(poll_s, max(0.0, deadline - monotonic()))
             if event.wait(poll_s):
                 return True
             if self.wait(0):
                 raise Closed("this job runner has ended; start another with client.jobs.run()")
-            if deadline is not None and time.monotonic() >= deadline:
+            if deadline is not None and monotonic() >= deadline:
                 return False
 
     def __enter__(self) -> Self:

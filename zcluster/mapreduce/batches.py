@@ -9,10 +9,10 @@ from __future__ import annotations
 import pickle
 import reprlib
 import sys
-import time
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Final
 
+from zcluster.platform.clock import monotonic
 from zcluster.shipping.payload import ATOMS
 from zcluster.tasks.client.chunks import size_for_duration
 
@@ -76,7 +76,7 @@ class Batches:
         items: list[Any] = []
         pickles: dict[int, bytes] = {}  # by position
         room, wanted = BATCH_BYTES_MAX, self._wanted
-        deadline = time.monotonic() + READ_S
+        deadline = monotonic() + READ_S
         for item in self._items:
             if type(item) in ATOMS:
                 room -= ITEM_BYTES + item.__sizeof__()
@@ -86,7 +86,7 @@ class Batches:
                 room -= ITEM_BYTES + len(data)
                 pickles[len(items)] = data
             items.append(item)
-            if room <= 0 or len(items) >= wanted or time.monotonic() > deadline:
+            if room <= 0 or len(items) >= wanted or monotonic() > deadline:
                 break
         for position, data in pickles.items():
             if _try_pickle(items[position]) != data:

@@ -12,7 +12,6 @@ must be copied anyway, and as live objects they would have no known size.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import add, itemgetter, length_hint
 from types import GeneratorType
@@ -30,6 +29,7 @@ from zcluster.mapreduce.keys import encode_key
 from zcluster.mapreduce.shuffle import Records, partition_of
 from zcluster.mapreduce.suspicions import Suspicion
 from zcluster.mapreduce.text import format_line
+from zcluster.platform.clock import monotonic
 
 KEY_BYTES: Final = 320
 """The memory of a key with its record and its list, without what grows with the key's length."""
@@ -81,7 +81,7 @@ class FunctionJob(Job):
 
     def map(self, split: Any, task: Task) -> Mapped:
         """Run a map task: call the mapper for each item of the split, and spill the pairs to the shuffle."""
-        began = time.monotonic()
+        began = monotonic()
         buffer = _MapBuffer(self, task)
         suspicions: dict[Suspicion, None] = {}
         if isinstance(split, Batch):
@@ -98,7 +98,7 @@ class FunctionJob(Job):
                     raise
         buffer.combine()
         buffer.spill()
-        return Mapped(split.size, time.monotonic() - began, tuple(suspicions))
+        return Mapped(split.size, monotonic() - began, tuple(suspicions))
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced:
         """Run a reduce task: fold and reduce the values of each key, and write the results to a file in blocks."""

@@ -5,8 +5,9 @@
     portable    the same names from POSIX and psutil: poll, pipes, unlinked files, flock, a watcher thread
     libc, green helpers of these: calls into the C library, and epoll under gevent
 
-Imported by name, because few processes need them:
+Imported by name:
 
+    clock       the monotonic clock, which no test of the program can freeze
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
     trials      one short use of each facility, for `zcluster doctor`

@@ -17,6 +17,8 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.platform.clock import monotonic
+
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
 SPARE_SIGNAL: Final[int] = vars(signal)["SIGRTMIN"] + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
@@ -125,9 +127,9 @@ def wait_for_hang_up(descriptor: int, timeout_s: float) -> bool:
     """Wait until a pipe, socket or terminal has lost its other end, and return whether it has. A file never does."""
     poller = select.poll()
     poller.register(descriptor, select.POLLHUP)  # with an empty mask, macOS would report nothing
-    give_up_at = time.monotonic() + timeout_s
+    give_up_at = monotonic() + timeout_s
     while True:
-        left_s = max(0.0, give_up_at - time.monotonic())
+        left_s = max(0.0, give_up_at - monotonic())
         wait_s = min(left_s, HANG_UP_WAIT_S_MAX or left_s)
         for _, events in poller.poll(poll_ms(wait_s)):
             if events & select.POLLNVAL and _is_open(descriptor):  # macOS cannot poll devices, such as /dev/null

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
@@ -13,6 +12,7 @@ import msgspec
 from zcluster.apps.parts import declaration_of, declared
 from zcluster.base.histogram import Histogram
 from zcluster.errors import Conflict
+from zcluster.platform.clock import monotonic_ns
 from zcluster.services.records import LATENCY_MS, Counts
 from zcluster.services.threads import limit_threads
 
@@ -74,11 +74,11 @@ class Meter:
         self.load -= 1
         self._arrivals_ns -= arrived_at_ns
         self._errors += has_failed
-        self._latency.add(time.monotonic_ns() - arrived_at_ns)
+        self._latency.add(monotonic_ns() - arrived_at_ns)
 
     def read(self, pid: int) -> Reading:
         """Return the present load and the totals so far. Nothing is reset."""
-        now, latency = time.monotonic_ns(), self._latency
+        now, latency = monotonic_ns(), self._latency
         load_ns = latency.sum + self.load * now - self._arrivals_ns
         return Reading(pid, now, self.load, load_ns, Counts(self._errors, tuple(latency.counts), latency.sum))
 

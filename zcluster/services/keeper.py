@@ -26,6 +26,7 @@ from zcluster.base.types import SECOND
 from zcluster.coordination import steps
 from zcluster.errors import Closed, Error
 from zcluster.jobs.processes import NotReady
+from zcluster.platform.clock import monotonic
 from zcluster.services import records
 from zcluster.services.backend import Blueprint, Launcher, Question, Reading, ReplicaRef
 from zcluster.services.publishing import Publisher
@@ -103,7 +104,7 @@ class Keeper(Part):
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()
         self._publisher = Publisher(host.client.kv, self._id, self._wake.set)
-        self._scaler = Scaler(service.scaling, 0, time.monotonic())
+        self._scaler = Scaler(service.scaling, 0, monotonic())
         self._replicas: list[_Replica] = []
         self._endings: list[threading.Thread] = []
         self._is_trial = True
@@ -126,12 +127,12 @@ class Keeper(Part):
         count = 1
         if previous is not None:  # the new code gets the present load
             count = max(1, len(previous.replicas))
-        self._scaler = Scaler(self._service.scaling, count, time.monotonic())
-        began = noted_at = time.monotonic()
+        self._scaler = Scaler(self._service.scaling, count, monotonic())
+        began = noted_at = monotonic()
         while not self._is_stopped:
             self._step()
-            if time.monotonic() - noted_at >= PROGRESS_S:
-                noted_at = time.monotonic()
+            if monotonic() - noted_at >= PROGRESS_S:
+                noted_at = monotonic()
                 LOGGER.info("the constructor of the service %s has been running for %.0f s", name, noted_at - began)
             if self._failure is not None:
                 raise NotReady(f"the service {name} cannot start: {self._failure}", self._failure.traceback)
@@ -144,8 +145,8 @@ class Keeper(Part):
     def run(self) -> None:
         """Publish the service, and keep its replicas until `stop`, or until it has drained and none is left."""
         self._is_trial = False
-        self._scaler.restart_idle_time(time.monotonic())
-        self._publish(time.monotonic())  # before a launch, which may be slow, so that callers know of the service
+        self._scaler.restart_idle_time(monotonic())
+        self._publish(monotonic())  # before a launch, which may be slow, so that callers know of the service
         threading.Thread(target=self._follow_waiting, name="zcluster-service-load", daemon=True).start()
         while not self._is_stopped:
             self._step()
@@ -173,16 +174,16 @@ class Keeper(Part):
         for replica in list(self._replicas):
             self._end(replica, "its program was stopped")
         self._publisher.close()
-        give_up_at = time.monotonic() + DRAIN_S
+        give_up_at = monotonic() + DRAIN_S
         for ending in self._endings:
-            ending.join(max(0.0, give_up_at - time.monotonic()))
+            ending.join(max(0.0, give_up_at - monotonic()))
         self._launcher.close()
 
     # -- one step -----------------------------------------------------------------------------------------------------
     def _step(self) -> None:
         self._wake.clear()
         self._read_probes()
-        now = time.monotonic()
+        now = monotonic()
         if not self._is_trial:
             if self._in_state("launched"):
                 self._scaler.restart_idle_time(now)
@@ -255,7 +256,7 @@ class Keeper(Part):
 
     def _read_probes(self) -> None:
         """Take the answers that have arrived. A replica that has died or is past a time limit counts as failed."""
-        now = time.monotonic()
+        now = monotonic()
         limit_s = self._service.start_timeout_s
         for replica in list(self._replicas):
             probe = replica.probe
@@ -310,7 +311,7 @@ class Keeper(Part):
         if replica is not None:
             self._end(replica, reason)
         if self._is_stopped or self._is_draining:
-            self._launch_at = time.monotonic() + RETIRED_PAUSE_S
+            self._launch_at = monotonic() + RETIRED_PAUSE_S
             return
         self._restarts += 1
         self._failures += 1
@@ -319,7 +320,7 @@ class Keeper(Part):
         pause_s = 0.0
         if self._failures > 1:
             pause_s = backoff(PAUSE_S, self._failures - 2, PAUSE_S_MAX)
-        self._launch_at = time.monotonic() + pause_s
+        self._launch_at = monotonic() + pause_s
         if not self._is_trial:
             text = f"{replica_label(self._service.name)} has failed: {reason}\n{self._failure.traceback}"
             LOGGER.error("%s", text.rstrip())

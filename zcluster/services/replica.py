@@ -37,6 +37,7 @@ from zcluster.databases.connections import connection_care
 from zcluster.errors import Conflict
 from zcluster.jobs import event_loop
 from zcluster.jobs.shell_arguments import ShellArgument, convert
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
@@ -243,13 +244,13 @@ class ReplicaServer(Server):
 
     def _leave(self) -> None:
         """Hand back queued calls, and give running ones the grace period, unless the keeper ends the replica."""
-        began = time.monotonic()
+        began = monotonic()
         with self.channel.lock:
             self._retire()
             if self._watcher is not None:
                 self._answer_watcher()
         while (record := self._files.read(self._id)) is not None and record.alive:
-            elapsed_s = time.monotonic() - began
+            elapsed_s = monotonic() - began
             with self.channel.lock:
                 is_busy = self._begun or any(unsent for _, unsent in self._unsent_slots)
             if elapsed_s >= (self._grace_s if is_busy else 0 if self._keeper_knows else NOTICE_S):
@@ -313,7 +314,7 @@ class ReplicaServer(Server):
 
     def _take_due(self) -> tuple[IncomingCall | None, float | None]:
         """Begin the first call that can run, with its batch. Otherwise return the time until one can, if any."""
-        now, wait_s = time.monotonic_ns(), None
+        now, wait_s = monotonic_ns(), None
         room = self._max_ongoing - len(self._begun)
         counts: dict[str, int] = {}
         for call in self._queued:
@@ -350,13 +351,13 @@ class ReplicaServer(Server):
     def _mark(self, call: IncomingCall) -> None:
         """Let the caller know, should this process die, that its call has begun."""
         if call.sender is not None:  # a further step of a generator
-            call.arrived_at = time.monotonic_ns()
+            call.arrived_at = monotonic_ns()
         elif self._free_slots:
             slot = self._free_slots.pop()
             self._words[slot] = gauge.mark_of(call.caller.pid, call.request.number)
-            self._begun[call] = slot, time.monotonic_ns()
+            self._begun[call] = slot, monotonic_ns()
         else:
-            self._begun[call] = 0, time.monotonic_ns()
+            self._begun[call] = 0, monotonic_ns()
             self._announce(call)
 
     def _wake_later(
@@ -437,7 +438,7 @@ class ReplicaServer(Server):
 
     def _restart_timeouts(self, calls: list[IncomingCall]) -> None:
         """Give the next attempt of a batch's calls the whole `timeout`."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         with self.channel.lock:
             for call in calls:
                 slot, _ = self._begun[call]

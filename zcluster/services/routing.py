@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.coordination import steps
 from zcluster.errors import ActorDied, Busy, Closed, Error, Timeout, UnknownService
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.services import backend as backends
 from zcluster.services import rebalancing, records
 from zcluster.services.backend import Gauge, ServiceBackend
@@ -193,7 +194,7 @@ class Route:
             self._detach(call)
             return True
         if call.lost_by is None or call.lost_by[0] is not call.target:
-            call.lost_by = call.target, time.monotonic()
+            call.lost_by = call.target, monotonic()
         self._avoid(call.target, error)
         self._detach(call)
         self.routes.watch_waiting()
@@ -207,7 +208,7 @@ class Route:
 
     def send_again(self, call: RoutedCall) -> None:
         """Send a call that was taken back, unless an unreachable replica has kept it for all of its timeout."""
-        if call.lost_by is not None and time.monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
+        if call.lost_by is not None and monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
             call.refuse(self._timeout(call))
         else:
             self._hold(call, is_first=True)
@@ -225,7 +226,7 @@ class Route:
         """Add a call to the waiting ones, in front if `is_first`, and send those for which a replica has room."""
         waiting = self._waiting[call.method]
         waiting[call] = None
-        call.waiting_since = time.monotonic()
+        call.waiting_since = monotonic()
         if is_first:
             waiting.move_to_end(call, last=False)
         self.waiting_count += 1
@@ -249,7 +250,7 @@ class Route:
         call.target = target
         target.unanswered += 1
         target.sent[call.method][call] = None
-        call.sent_at_ns = time.monotonic_ns()
+        call.sent_at_ns = monotonic_ns()
         call.is_internal = self._is_internal
         if not self._has_sent and len(self._targets) > 1:
             self._start_rebalancing()
@@ -273,7 +274,7 @@ class Route:
         self._has_sent = False
         if len(self._targets) < 2:
             return False
-        for call in list(rebalancing.calls_to_recall(self._targets, self.interface.windows, time.monotonic_ns())):
+        for call in list(rebalancing.calls_to_recall(self._targets, self.interface.windows, monotonic_ns())):
             target = call.target
             assert target is not None and target.gauge is not None
             if call.recall():
@@ -319,7 +320,7 @@ class Route:
     def _avoid(self, target: Target, error: BaseException | None) -> None:
         """Give a replica no calls for AVOID_S. After that, `check` opens its gauge again."""
         target.gauge = None
-        target.avoided_until = time.monotonic() + AVOID_S
+        target.avoided_until = monotonic() + AVOID_S
         self._last_error = error
 
     def _open(self, target: Target) -> None:
@@ -487,12 +488,12 @@ class Routes:
 
         A watch outlasts outages in silence, so the records are also read each second while calls lack a replica.
         """
-        began = time.monotonic()
+        began = monotonic()
 
         def should_stop() -> bool:
             with self.lock:
                 is_starved = any(route.waiting_count and not route.has_replica() for route in self._routes.values())
-            return self._is_unused() or (is_starved and time.monotonic() - began > CHECK_S)
+            return self._is_unused() or (is_starved and monotonic() - began > CHECK_S)
 
         return steps.Change(records.REPLICAS, revision, stop=should_stop)
 
@@ -500,8 +501,8 @@ class Routes:
         """Return whether the routes have been idle for FOLLOW_S. Resets `is_used`."""
         if self.is_used or self._is_watching:
             self.is_used = False
-            self._used_at = time.monotonic()
-        return time.monotonic() - self._used_at > FOLLOW_S
+            self._used_at = monotonic()
+        return monotonic() - self._used_at > FOLLOW_S
 
     # -- the calls that wait ------------------------------------------------------------------------------------------
     def watch_waiting(self) -> None:
@@ -519,7 +520,7 @@ class Routes:
         rebalance_until = 0.0
         while True:
             self._check_now.clear()
-            now = time.monotonic()
+            now = monotonic()
             with self.lock:
                 routes = [route for route in self._routes.values() if route.waiting_count or route.is_avoiding()]
                 for route in self._routes.values():

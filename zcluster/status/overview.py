@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from zcluster.platform.clock import monotonic
 from zcluster.status.records import ActorStatus, JobFunction, StreamStatus
 from zcluster.text.formatting import duration_text, size_text
 
@@ -108,7 +109,7 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
     infos = client.streams(timeout=timeout)
     if not infos:
         return []
-    groups = run(client.kv, all_groups(infos), time.monotonic() + timeout)
+    groups = run(client.kv, all_groups(infos), monotonic() + timeout)
     return [StreamStatus(info=info, records=info.end - info.first, groups=groups.get(info.name, [])) for info in infos]
 
 

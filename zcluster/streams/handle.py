@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
 from collections.abc import Iterable
 from datetime import datetime
@@ -13,6 +12,7 @@ from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, Timeout, Unknown
+from zcluster.platform.clock import monotonic
 from zcluster.streams.arguments import (
     Item,
     checked_expect,
@@ -142,16 +142,16 @@ class BaseReader:
         """
         deadline = math.inf
         if timeout is not None:
-            deadline = time.monotonic() + checked_seconds(timeout, "timeout")
+            deadline = monotonic() + checked_seconds(timeout, "timeout")
         while not self._records and not self._is_done():
-            remaining = max(0.0, deadline - time.monotonic())
+            remaining = max(0.0, deadline - monotonic())
             try:
                 yield from self._fetch(remaining)
             except Error as error:
-                if not (self._follow and is_outage(error)) or time.monotonic() >= deadline:
+                if not (self._follow and is_outage(error)) or monotonic() >= deadline:
                     raise
                 yield Sleep(min(POLL_S, remaining))
-            if not self._records and not self._is_done() and time.monotonic() >= deadline:
+            if not self._records and not self._is_done() and monotonic() >= deadline:
                 raise Timeout(f"stream {self._stream.name!r} got no further record within {timeout:g} s")
         if self._closed or not self._records:
             return None

@@ -6,7 +6,6 @@ starting, dead) costs the caller only its timeout. Threads: each object belongs 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -16,6 +15,7 @@ import zmq
 from zcluster.base import wire
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import NotRunning
+from zcluster.platform.clock import monotonic
 from zcluster.system import fence
 from zcluster.system.process import poll_ms
 from zcluster.transport.sockets import Security, make_socket, open_context
@@ -87,7 +87,7 @@ class Connections:
 
     def interest(self) -> list[tuple[zmq.Socket[bytes], int]]:
         """Return each socket with its poll events, for a caller that has its own poll loop and then calls `pump(0)`."""
-        now = time.monotonic()
+        now = monotonic()
         return [(socket, self._poll_events(name, now)) for name, socket in self._sockets.items()]
 
     def _poll_events(self, name: str, now: float) -> int:
@@ -105,9 +105,9 @@ class Connections:
     def pump(self, timeout_s: float) -> bool:
         """Send the greetings that are due, and wait at most `timeout_s` for replies. Return whether any came."""
         names = {socket: name for name, socket in self._sockets.items()}
-        give_up = time.monotonic() + timeout_s
+        give_up = monotonic() + timeout_s
         while True:
-            now = time.monotonic()
+            now = monotonic()
             wake_at = min(now + 1, give_up)
             for name, socket in self._sockets.items():
                 self._poller.modify(socket, self._poll_events(name, now))
@@ -121,7 +121,7 @@ class Connections:
                     self._greet(name)
                 if events & zmq.POLLIN:
                     came = self._take(name) or came
-            if came or time.monotonic() >= give_up:
+            if came or monotonic() >= give_up:
                 return came
 
     def _greet(self, name: str) -> None:
@@ -133,7 +133,7 @@ class Connections:
             self._sockets[name].send_multipart(parts, zmq.NOBLOCK)
         except zmq.Again:
             return
-        self._greeted[name] = time.monotonic()
+        self._greeted[name] = monotonic()
 
     def _take(self, name: str) -> bool:
         """Store all replies that have arrived from one process. Return whether there were any."""
@@ -165,7 +165,7 @@ class Connections:
     @property
     def next_greeting(self) -> float:
         """The `time.monotonic()` of the next greeting. Overdue ones wait for a connection, and are ignored."""
-        now = time.monotonic()
+        now = monotonic()
         due_times = map(self._greeting_due_at, self._sockets)
         return min((due_at for due_at in due_times if due_at > now), default=now + 1)
 
@@ -227,15 +227,15 @@ def ask(
             poller.register(socket, zmq.POLLOUT)
         left_s = timeout_s
         waiting = set(names_of.values())
-        look_at = time.monotonic() + LOOK_S
+        look_at = monotonic() + LOOK_S
         while waiting and left_s > 0:
-            if still is not None and time.monotonic() >= look_at:
+            if still is not None and monotonic() >= look_at:
                 waiting &= set(still())
-                look_at = time.monotonic() + LOOK_S
+                look_at = monotonic() + LOOK_S
             wait_s = min(left_s, SLICE_S)
-            began = time.monotonic()
+            began = monotonic()
             ready = poller.poll(poll_ms(wait_s))
-            left_s -= min(wait_s, time.monotonic() - began)
+            left_s -= min(wait_s, monotonic() - began)
             for socket, events in ready:
                 if events & zmq.POLLOUT:
                     content = body if isinstance(body, bytes) else body[names_of[socket]]

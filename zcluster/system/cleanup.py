@@ -15,6 +15,7 @@ from pathlib import Path
 
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, StorageError
+from zcluster.platform.clock import monotonic
 from zcluster.system import process as system
 from zcluster.system import run_files
 
@@ -47,9 +48,9 @@ def end_processes(directory: Path, *, spare: int | None = None, strays: bool = T
         system.kill_pid(process.pid)
     if strays:
         system.kill_all(directory, spare=spare)
-    give_up = time.monotonic() + 5
+    give_up = monotonic() + 5
     for process in processes:
-        process.exited(give_up - time.monotonic())
+        process.exited(give_up - monotonic())
         process.close()
 
 
@@ -81,12 +82,12 @@ def _take_lock(directory: Path) -> int:
     Raises:
         Conflict: Another process still holds the lock after LOCK_S.
     """
-    give_up = time.monotonic() + LOCK_S
+    give_up = monotonic() + LOCK_S
     while True:
         try:
             return run_files.lock(directory / "lock")
         except Conflict:
-            if time.monotonic() > give_up:
+            if monotonic() > give_up:
                 raise
         identity = run_files.read_run_file(directory, "supervisor")
         supervisor = system.Process.adopt(identity) if identity is not None else None

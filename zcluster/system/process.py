@@ -25,6 +25,7 @@ import msgspec
 from zcluster import platform
 from zcluster.errors import Error, InvalidInput
 from zcluster.platform import Stat
+from zcluster.platform.clock import monotonic
 from zcluster.release.starting import same_release
 from zcluster.transport import marks
 from zcluster.transport.limits import check_closable
@@ -401,8 +402,8 @@ def _wait_recognizable(process: Process) -> None:
 
     Until then `living` would not find its run id, and would report it as dead.
     """
-    give_up = time.monotonic() + SETTLE_S
-    while not read_environment(process.pid) and not process.exited() and time.monotonic() < give_up:
+    give_up = monotonic() + SETTLE_S
+    while not read_environment(process.pid) and not process.exited() and monotonic() < give_up:
         time.sleep(0.0005)
 
 
@@ -493,8 +494,8 @@ def identify_self(name: str) -> Identity:
 
 def wait_paused(process: Process, *, paused: bool) -> None:
     """Wait up to SETTLE_S for a SIGSTOP or SIGCONT to take effect. That takes microseconds, except during a sync."""
-    give_up = time.monotonic() + SETTLE_S
-    while (stat := process.stat()) is not None and stat.paused != paused and time.monotonic() < give_up:
+    give_up = monotonic() + SETTLE_S
+    while (stat := process.stat()) is not None and stat.paused != paused and monotonic() < give_up:
         time.sleep(0.0005)
 
 

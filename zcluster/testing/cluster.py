@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 import weakref
 from datetime import datetime
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from zcluster.admin.local import LocalCluster
 from zcluster.errors import InvalidInput
+from zcluster.platform.clock import monotonic_ns
 from zcluster.system import run_files
 from zcluster.testing.recording import Recording, history
 
@@ -42,7 +42,7 @@ class ClusterUnderTest(LocalCluster):
     def begin_test(self) -> None:
         """Discard the operations recorded so far."""
         self._tests += 1
-        self.began_ns = time.monotonic_ns()
+        self.began_ns = monotonic_ns()
         self.began_at = datetime.now().isoformat(timespec="milliseconds")  # as the logs have it
         directory = self._histories / f"{os.getpid()}-{self._tests}"
         directory.mkdir(parents=True, exist_ok=True)

@@ -9,6 +9,7 @@ from typing import Final
 from zcluster.api import Client
 from zcluster.apps.application import Application
 from zcluster.apps.consumer_part import ConsumerPart
+from zcluster.platform.clock import monotonic
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.text.escaping import escape_lines
 
@@ -22,7 +23,7 @@ class ConsumersUnderTest:
         self._client = client
         self._parts = [part for one in applications for part in one.parts if isinstance(part, ConsumerPart)]
         self._timeout = timeout
-        self._deadline = time.monotonic() + timeout
+        self._deadline = monotonic() + timeout
 
     def wait_idle(self) -> list[int]:
         """Wait until each consumer has committed all records that are not blocked. Return the ends of their streams."""
@@ -36,7 +37,7 @@ class ConsumersUnderTest:
             end, group = self._client.stream(part.consumer.stream).info().end, self._group(part)
             blocked = set() if part.consumer.options.dead_letters else {record.partition for record in group.blocked}
             behind = {partition.number for partition in group.partitions if partition.offset < end}
-            if time.monotonic() > self._deadline:
+            if monotonic() > self._deadline:
                 report = part.report()
                 text = f"the consumer {report.name} has not caught up after {self._timeout:g} s; its lag is {group.lag}"
                 raise AssertionError(escape_lines(f"{text}\n{report.problem or report.last_error}".rstrip()))

@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import os
 import struct
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -50,6 +49,7 @@ from zcluster.checker.history import (
 )
 from zcluster.client.requests import Op
 from zcluster.machines.kv.operations import OPERATIONS
+from zcluster.platform.clock import monotonic_ns
 from zcluster.system.process import read_environment
 from zcluster.testing.ranges import join_scans, keys_under, listed_values
 
@@ -105,7 +105,7 @@ class Entry:
 
     def end(self, answer: Any) -> None:
         """Record the cluster's answer, or the exception in its place."""
-        self.returned_ns = time.monotonic_ns()
+        self.returned_ns = monotonic_ns()
         if isinstance(answer, BaseException):
             had_no_effect = isinstance(answer, NO_EFFECT) or self.op[0] in _READS
             self.status = "fail" if had_no_effect else "unknown"
@@ -148,7 +148,7 @@ class Recording:
 
     def begin(self, client: int, op: Op, stale_ms: int = 0) -> Entry:
         """Record an operation that is about to be sent."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if os.getpid() == self.test_pid:
             entry = Entry(client, op, stale_ms, now, None)
             self._entries.append(entry)
@@ -193,7 +193,7 @@ class _File:
         self._numbers = count()
         marks = read_environment(os.getppid())  # a runner's parent carries its worker's name
         place = marks.get("ZCLUSTER_PROCESS", f"pid {self.pid}")
-        path = directory / f"{self.pid}-{time.monotonic_ns()}-{place}"
+        path = directory / f"{self.pid}-{monotonic_ns()}-{place}"
         try:
             self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except FileNotFoundError:  # the cluster is gone, so no test will read this

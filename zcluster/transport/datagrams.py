@@ -29,6 +29,7 @@ from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.permissions import share
 from zcluster.base.types import MS, Nanoseconds
+from zcluster.platform.clock import monotonic_ns
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
 """The largest datagram that can be received."""
@@ -159,7 +160,7 @@ class DatagramLink(DatagramReceiver):
 
     def send(self, parts: Sequence[bytes | bytearray | memoryview]) -> bool | None:
         """Return True if the message was sent, False if it must take the connection, None if the server is gone."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if sum(map(len, parts)) <= SMALL_BYTES_MAX:
             if now < self._keep_until:
                 return False
@@ -186,7 +187,7 @@ class DatagramLink(DatagramReceiver):
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:
             messages.append([message[: wire.HEAD_BYTES], message[wire.HEAD_BYTES :]])
-            if message[_NUMBER] == self._latest_number and time.monotonic_ns() < self._prompt_until:
+            if message[_NUMBER] == self._latest_number and monotonic_ns() < self._prompt_until:
                 break
         return messages
 

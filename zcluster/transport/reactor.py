@@ -6,12 +6,12 @@ A process keeps its own deadlines, and passes the nearest one to `wait_until`. O
 from __future__ import annotations
 
 import select
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from zcluster import platform
 from zcluster.base.types import NEVER, SECOND, Nanoseconds
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport.waiting import AdaptiveSpin
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Reactor:
 
     def wait_until(self, deadline: Nanoseconds, *, spin: bool = False) -> bool:
         """Like `wait`, up to a monotonic time or NEVER. With `spin`, poll briefly before sleeping, to cut latency."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if spin and now < deadline < NEVER:
             return self._handle(self._spin.poll(self._poller, deadline - now, now))
         if deadline >= NEVER:

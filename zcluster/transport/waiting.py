@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import time
 from typing import Final
 
 from zcluster.base.types import Nanoseconds
 from zcluster.platform import Poller, allowed_processors
+from zcluster.platform.clock import monotonic_ns
 
 SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000
@@ -32,7 +32,7 @@ class AdaptiveSpin:
         """Like `poller.poll`, for at most `wait_ns` from `began`, which is now."""
         if self._alone:
             return poller.poll(wait_ns / 1e9)
-        poll, now_ns = poller.poll, time.monotonic_ns
+        poll, now_ns = poller.poll, monotonic_ns
         if self._credit > 0:
             rest, until = os.sched_yield, began + min(wait_ns, SPIN_NS)
             while now_ns() < until:

@@ -136,7 +136,8 @@ def test_wait_paused(monkeypatch: pytest.MonkeyPatch) -> None:
         nonlocal now
         now += seconds
 
-    monkeypatch.setattr(system, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+    monkeypatch.setattr(system, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(system, "monotonic", lambda: now)
     process: Any = SimpleNamespace(stat=lambda: SimpleNamespace(paused=now > 2))
     system.wait_paused(process, paused=True)
     assert now > 2

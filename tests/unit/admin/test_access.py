@@ -28,7 +28,7 @@ def test_progress_extends_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
             give_up = heard(text)
         return answers.pop(0)
 
-    monkeypatch.setattr(access, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(access, "monotonic", lambda: now)
     monkeypatch.setattr(access, "load_spec", lambda directory: None)
     asked = Control(tmp_path)
     monkeypatch.setattr(asked, "ensure", lambda: SimpleNamespace(close=lambda: None))

@@ -1,7 +1,6 @@
 """How long a backup waits for the node that it has asked."""
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -10,7 +9,7 @@ from zcluster.admin import backup
 
 def test_node_is_waited_for_while_its_checkpoint_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0
-    monkeypatch.setattr(backup, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(backup, "monotonic", lambda: now)
     working = backup._while_written(tmp_path, 10, lambda: ["n3"])
     for now in (9, 18, 27):
         assert working() == ["n3"]

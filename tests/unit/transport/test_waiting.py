@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from typing import cast
 
 import pytest
@@ -23,7 +22,7 @@ class Epoll:
         self.asked: list[float] = []
         self.sleep_ns = 0
         self._now = 0
-        monkeypatch.setattr(time, "monotonic_ns", self.now)
+        monkeypatch.setattr("zcluster.transport.waiting.monotonic_ns", self.now)
 
     def now(self) -> int:
         self._now += 1

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -24,6 +23,7 @@ from zcluster.actors.hosting import records as a
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec
+from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
 from zcluster.tasks.hosting import Hosted, Placement
@@ -221,7 +221,7 @@ class Actors:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(runner.pid, signal.SIGCONT)  # a paused node that is stopped resumes only its workers
         grace_ns = incarnation.grace_ns if phase == hosting.EVICTED and runner.constructed else None
-        runner.kill_at = time.monotonic_ns() + (grace_ns or 0) + a.CLEANUP_NS
+        runner.kill_at = monotonic_ns() + (grace_ns or 0) + a.CLEANUP_NS
         self.kill_at = min(self.kill_at, runner.kill_at)
 
     def _give_up(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:

@@ -8,7 +8,6 @@ that nearly doubles the processor time of a call, and `grpc.aio` hangs under gev
 from __future__ import annotations
 
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar, Final, Protocol, TypeVar
@@ -36,6 +35,7 @@ from zcluster.client.requests import Op, timeout_ns
 from zcluster.client.shield import interruptible
 from zcluster.coordination.steps import Sleep, Steps
 from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
+from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
 T = TypeVar("T")
@@ -136,13 +136,13 @@ class Connection(ABC):
 
     def exchange(self, requests: calls.Calls[T], timeout: float) -> Steps[T]:
         """Send each request that `requests` yields, and return its result or raise its error."""
-        give_up = time.monotonic() + timeout_ns(timeout) / 1e9
+        give_up = monotonic() + timeout_ns(timeout) / 1e9
         try:
             request = next(requests)
             while True:
                 try:
                     if isinstance(request, calls.Backoff):
-                        answer = yield Sleep(backoff(request.conflicts, CHANCE.random(), give_up - time.monotonic()))
+                        answer = yield Sleep(backoff(request.conflicts, CHANCE.random(), give_up - monotonic()))
                     else:
                         answer = yield from self._ask(request, give_up)
                 except Error as error:
@@ -162,14 +162,14 @@ class Connection(ABC):
             metadata = (LEADER,) if is_login else self.metadata or (yield from self.log_in(give_up))
             if request.kind == LOCAL:
                 metadata = metadata[1:]
-            span = attempts.span(time.monotonic())
+            span = attempts.span(monotonic())
             try:
                 if self._reached[node] or (yield from self._reach(node, span)):
                     return (yield from self._call(node, request.method, request.message, span, metadata))
             except grpc.RpcError as error:
                 code, detail = error.code().name, error.details() or ""
             try:
-                pause = attempts.failed(code, detail, time.monotonic())
+                pause = attempts.failed(code, detail, monotonic())
             except StaleToken:
                 self.metadata = None
             else:
@@ -206,7 +206,7 @@ class Connection(ABC):
         """
         self.check_open()
         node = self.current
-        metadata = yield from self.log_in(time.monotonic() + LOGIN_S)
+        metadata = yield from self.log_in(monotonic() + LOGIN_S)
         if not (self._reached[node] or (yield from self._reach(node, REACH_S))):
             self.leave(node)
             raise Timeout(f"etcd at {self.address.shown} was not reached")
@@ -229,7 +229,7 @@ class Connection(ABC):
                 finally:
                     self._logging_in.release()
                     ended.set()
-            elif (left_s := give_up - time.monotonic()) > 0:
+            elif (left_s := give_up - monotonic()) > 0:
                 yield Sleep(left_s, self._login_ended)
             else:
                 raise Timeout(NO_LOGIN)

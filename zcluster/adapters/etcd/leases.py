@@ -9,7 +9,6 @@ its node answers other renewals it is only slow, and a repetition would add to t
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import Sleep, Steps
 from zcluster.errors import Error
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 RETRY_NS: Final = 250 * MS
@@ -43,7 +43,7 @@ def boot_ns() -> Nanoseconds:
 
 def _suspended_ns() -> Nanoseconds:
     """How far CLOCK_BOOTTIME is ahead of the monotonic clock; in this order of reading, never too much."""
-    return boot_ns() - time.monotonic_ns()
+    return boot_ns() - monotonic_ns()
 
 
 class RemoteLease(HeldLease):
@@ -188,7 +188,7 @@ class LeaseKeeper:
         while True:
             self.changed.clear()  # before the turn: a lease that is granted during it ends the wait at once
             with suppress(Error):  # the renewals that are due then fail, and are retried
-                yield from self._connection.log_in(time.monotonic() + REACH_S)
+                yield from self._connection.log_in(monotonic() + REACH_S)
             pause = self._renewals.turn(self._renew)
             with self._lock:
                 if not self._renewals or self._connection.closed:

@@ -7,7 +7,6 @@ So one write is in flight for a key, and all updates that arrive meanwhile share
 from __future__ import annotations
 
 import threading
-import time
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -15,6 +14,7 @@ from zcluster.adapters.etcd import calls
 from zcluster.base import wire
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.errors import Busy, Unknown
+from zcluster.platform.clock import monotonic
 
 GRACE_S: Final = 1.0
 """A caller whose time is over waits this long for a write in flight, which may fail with a more precise error."""
@@ -35,7 +35,7 @@ class Update:
         self.op = op
         self.target = Target(op[1], op[3] if op[0] == wire.OP_INCREMENT_TTL else None)
         self.seconds = timeout_ns(timeout) / 1e9
-        self.give_up = time.monotonic() + self.seconds
+        self.give_up = monotonic() + self.seconds
         self.future: Future[Any] = Future()
 
     def result(self) -> Any:
@@ -65,7 +65,7 @@ class Batch(NamedTuple):
         return calls.update(self.target.key, [update.op for update in self.updates], self.target.ttl_ms)
 
     def seconds_left(self) -> float:
-        return max(0.001, max(update.give_up for update in self.updates) - time.monotonic())
+        return max(0.001, max(update.give_up for update in self.updates) - monotonic())
 
     def settle(self, outcome: list[Any] | Exception) -> None:
         for place, update in enumerate(self.updates):

@@ -7,7 +7,6 @@ of its reader, opens another stream at the next node when one breaks, and ends w
 from __future__ import annotations
 
 import math
-import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Final
@@ -21,6 +20,7 @@ from zcluster.adapters.etcd.progress import WatchProgress
 from zcluster.client.kv.watch import Reader
 from zcluster.coordination.steps import Sleep, Steps
 from zcluster.errors import Closed, Compacted, Error, NotSupported, Timeout
+from zcluster.platform.clock import monotonic
 
 REOPEN_S: Final = 0.25
 REVISION_S: Final = 10.0
@@ -92,7 +92,7 @@ class Feed:
 
     def _take(self, answer: Any) -> list[Any]:
         """Return an answer's changes. If it has none, pass the revision that was reached on to the watch."""
-        changes = self._progress.take(answer, time.monotonic())
+        changes = self._progress.take(answer, monotonic())
         if not changes and (watch := self._watch()) is not None:
             watch.revision = self._progress.revision
         return changes

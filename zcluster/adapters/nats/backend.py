@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import weakref
 from collections.abc import Callable
 from datetime import datetime
@@ -15,6 +14,7 @@ from zcluster.client.requests import timeout_ns
 from zcluster.client.standing import Receiver
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported
+from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
 from zcluster.transport import liveness
@@ -94,4 +94,4 @@ class NatsBackend(StreamBackend):
 
 
 def _deadline(timeout: float) -> float:
-    return time.monotonic() + timeout_ns(timeout) / 1e9
+    return monotonic() + timeout_ns(timeout) / 1e9

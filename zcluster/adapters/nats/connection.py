@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -21,6 +20,7 @@ from zcluster.adapters.nats.address import NatsAddress
 from zcluster.client.session import CLOSED
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
+from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
 T = TypeVar("T")
@@ -160,9 +160,9 @@ class Connection:
                 event.set()
 
         connecting = asyncio.ensure_future(client.connect(error_cb=note, disconnected_cb=signal_all, **self._options))
-        give_up = time.monotonic() + CONNECT_S
+        give_up = monotonic() + CONNECT_S
         try:
-            while not connecting.done() and not failures.full() and time.monotonic() < give_up:
+            while not connecting.done() and not failures.full() and monotonic() < give_up:
                 await asyncio.wait([connecting], timeout=0.02)
             if not connecting.done() or connecting.exception() is not None:
                 raise self._refusal(client.last_error)
@@ -203,7 +203,7 @@ class Connection:
             NoAnswer: The reply is lost, or the time is up.
         """
         client = await self._connected()
-        seconds = max(RETRY_S, deadline - time.monotonic())
+        seconds = max(RETRY_S, deadline - monotonic())
         try:
             async with asyncio.timeout(seconds) as limit:  # also covers a send that a full socket blocks
                 with self._expiring_when_lost(client, limit):

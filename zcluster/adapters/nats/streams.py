@@ -31,6 +31,7 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
+from zcluster.platform.clock import monotonic
 from zcluster.streams.records import (
     NO_STREAM,
     Page,
@@ -187,7 +188,7 @@ class JetStream:
         code, pause_s = None, RETRY_S / 5
         try:
             while True:
-                sent_at, code = time.monotonic(), None
+                sent_at, code = monotonic(), None
                 try:
                     data = await self._connection.request(messages.subject(name, stream_id), value, deadline, headers)
                     reply = msgspec.json.decode(data, type=messages.Acknowledgement)
@@ -206,7 +207,7 @@ class JetStream:
                 if code == Code.TOO_MANY_REQUESTS and unanswered_at is None:
                     continue  # the stream exists, and its server needs no further request
                 window_s = (await self._ensure(name, deadline, stream_id)).config["duplicate_window"] / NANOSECONDS
-                if unanswered_at is not None and time.monotonic() + ANSWER_S > unanswered_at + window_s:
+                if unanswered_at is not None and monotonic() + ANSWER_S > unanswered_at + window_s:
                     raise Timeout("NATS did not answer, and would not recognize the record if it were sent again")
         except Error as error:
             if unanswered_at is not None:
@@ -218,9 +219,9 @@ class JetStream:
     # -- reading ------------------------------------------------------------------------------------------------------
     async def fetch(self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float) -> Page:
         if not wait:
-            return await self._page(name, start, stream_id, time.monotonic() + timeout)
+            return await self._page(name, start, stream_id, monotonic() + timeout)
         async with self._connection.signal(messages.appended_subjects(name)) as appended:
-            page = await self._page(name, start, stream_id, time.monotonic() + timeout)
+            page = await self._page(name, start, stream_id, monotonic() + timeout)
             if page.records:
                 return page
             with suppress(TimeoutError):
@@ -228,14 +229,14 @@ class JetStream:
                     await appended.wait()
         if not appended.is_set():
             return page
-        return await self._page(name, start, stream_id, time.monotonic() + timeout)
+        return await self._page(name, start, stream_id, monotonic() + timeout)
 
     async def await_record(self, name: str, offset: int, stream_id: int) -> None:
         """Return once a fetch at `offset` may return a record or fail. The errors are those of `info`."""
         looks = 0
         async with self._connection.signal(messages.appended_subjects(name)) as appended:
             while not appended.is_set():
-                info = await self.info(name, time.monotonic() + ANSWER_S)
+                info = await self.info(name, monotonic() + ANSWER_S)
                 if (info.id, info.end) != (stream_id, offset):
                     return
                 with suppress(TimeoutError):
@@ -275,7 +276,7 @@ class JetStream:
         if reading is None or (reading.done() and (reading.exception() or not reading.result())):
             reading = asyncio.create_task(self._records(info, offset, deadline))
         try:
-            await asyncio.wait([reading], timeout=max(RETRY_S, deadline - time.monotonic()))
+            await asyncio.wait([reading], timeout=max(RETRY_S, deadline - monotonic()))
             if not reading.done():
                 raise self._timeout("the records have not arrived")
             return reading.result(), await self.info(info.name, deadline)
@@ -301,7 +302,7 @@ class JetStream:
         record_bytes = info.size_bytes // (info.end - info.first)
         while (first := start + len(records)) < end:
             count = max(1, min(READS_IN_FLIGHT, end - first, self._batch_bytes // max(1, record_bytes)))
-            began, size_before = time.monotonic(), size_bytes
+            began, size_before = monotonic(), size_bytes
             reads = [self._next_record(info.name, first + each, deadline + UNCLAIMED_S) for each in range(count)]
             for offset, record in enumerate(await asyncio.gather(*reads, return_exceptions=True), first):
                 if isinstance(record, BaseException):
@@ -310,7 +311,7 @@ class JetStream:
                     return records
                 records.append(record)
                 size_bytes += len(record.value)
-            now, batch_bytes = time.monotonic(), size_bytes - size_before
+            now, batch_bytes = monotonic(), size_bytes - size_before
             record_bytes = batch_bytes // count
             self._batch_bytes = max(BATCH_BYTES_MIN, int(batch_bytes * BATCH_S / (now - began)))
             if size_bytes >= PAGE_BYTES or now + ANSWER_S > deadline:
@@ -389,7 +390,7 @@ class JetStream:
         Raises:
             Timeout: The pause would last until `deadline` or beyond.
         """
-        if time.monotonic() + seconds >= deadline:
+        if monotonic() + seconds >= deadline:
             raise self._timeout(reason)
         await asyncio.sleep(seconds)
 

@@ -11,7 +11,6 @@ import copy
 import inspect
 import os
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zcluster.actors.handle import has_async_methods
+from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.release.moved import keep_pickled_names
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
@@ -76,7 +76,7 @@ class RayReplica:
         is_refused = partial(self._refuses, program)
         if is_refused():
             return HandedBack()
-        arrived_at, has_failed = time.monotonic_ns(), True
+        arrived_at, has_failed = monotonic_ns(), True
         key = object()
         self._accepted.add(key)
         self._meter.arrived(arrived_at)
@@ -114,7 +114,7 @@ class RayReplica:
         key = object()
 
         def start() -> Any:
-            self._running[key] = time.monotonic_ns(), method
+            self._running[key] = monotonic_ns(), method
             return function()
 
         def run_plain() -> Result:  # an asyncio future cannot carry every exception
@@ -183,7 +183,7 @@ class _Collector:
         if is_refused():
             return HandedBack()
         result: asyncio.Future[Result] = asyncio.Future()
-        self._waiting.append(_Waiting(time.monotonic(), item, is_alone, is_refused, result))
+        self._waiting.append(_Waiting(monotonic(), item, is_alone, is_refused, result))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run_batches())
         if is_alone or len(self._waiting) >= self.method.size:
@@ -220,7 +220,7 @@ class _Collector:
         return batch
 
     def _left_s(self) -> float:
-        return self._waiting[0].arrived_at + self.method.wait_s - time.monotonic()
+        return self._waiting[0].arrived_at + self.method.wait_s - monotonic()
 
     async def _wait_until_due(self) -> None:
         self._is_due.clear()

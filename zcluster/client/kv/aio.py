@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from typing import Any, Literal, Self, overload
 
@@ -24,6 +23,7 @@ from zcluster.client.requests import Consistency, Op, ScanLost, timeout_ns
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
+from zcluster.platform.clock import monotonic_ns
 
 
 class AsyncKV(metaclass=HidesInternals):
@@ -180,9 +180,9 @@ class AsyncKV(metaclass=HidesInternals):
         return decode(op, await self.backend.write(op, size_bytes, timeout))
 
     async def _read_pages(self, listing: Listing, timeout: float) -> Listing:
-        deadline = time.monotonic_ns() + timeout_ns(timeout)
+        deadline = monotonic_ns() + timeout_ns(timeout)
         while not listing.done:
-            remaining_s = max(deadline - time.monotonic_ns(), 1) / 1e9
+            remaining_s = max(deadline - monotonic_ns(), 1) / 1e9
             try:
                 listing.take(await self.backend.read(listing.op, listing.consistency, remaining_s))
             except (ScanLost, NotSupported) as error:

@@ -6,7 +6,6 @@ Each call builds an operation (`kv.operations`), passes it to a backend (`kv.bac
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
@@ -25,6 +24,7 @@ from zcluster.client.requests import Bounded, Consistency, Op, ScanLost, bounded
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
+from zcluster.platform.clock import monotonic_ns
 
 if TYPE_CHECKING:
     from zcluster.client.kv.watch import Watch
@@ -273,9 +273,9 @@ class KV(metaclass=HidesInternals):
         return decode(op, self.backend.write(op, size_bytes, timeout))
 
     def _read_pages(self, listing: Listing, timeout: float) -> Listing:
-        deadline = time.monotonic_ns() + timeout_ns(timeout)
+        deadline = monotonic_ns() + timeout_ns(timeout)
         while not listing.done:
-            remaining_s = max(deadline - time.monotonic_ns(), 1) / 1e9
+            remaining_s = max(deadline - monotonic_ns(), 1) / 1e9
             try:
                 listing.take(self.backend.read(listing.op, listing.consistency, remaining_s))
             except (ScanLost, NotSupported) as error:

@@ -26,6 +26,7 @@ from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.config import ClusterSpec, Settings, command
 from zcluster.errors import Closed, Compacted, Error, NotSupported
+from zcluster.platform.clock import monotonic_ns
 from zcluster.system.settings_watch import SettingsWatch
 from zcluster.transport import liveness
 
@@ -45,7 +46,7 @@ def version_deadline(op: Op, timeout: float) -> Nanoseconds:
     """Return the time until which to retry an operation that the cluster does not know."""
     if op[0] == wire.OP_SCAN and op[-1]:  # a listing of values falls back to plain pages at once
         return 0
-    return time.monotonic_ns() + min(timeout_ns(timeout), VERSION_WAIT_NS)
+    return monotonic_ns() + min(timeout_ns(timeout), VERSION_WAIT_NS)
 
 
 def version_needed(op: Op) -> int:
@@ -102,9 +103,9 @@ class BaseClusterBackend(BaseBackend):
     def _reads_for_copy(self, op: ReadOp, timeout: float) -> Iterator[tuple[ReadOp, float]]:
         """Yield the reads to send for a cached read without a valid copy, each with the time left. The last is `op`."""
         if self._copies.needs_revision:
-            deadline = time.monotonic_ns() + timeout_ns(timeout)
+            deadline = monotonic_ns() + timeout_ns(timeout)
             yield REVISION_READ, timeout
-            timeout = max(deadline - time.monotonic_ns(), 1) / 1e9
+            timeout = max(deadline - monotonic_ns(), 1) / 1e9
         yield op, timeout
 
     def _advise(self, error: NotSupported, version: int) -> NotSupported:
@@ -205,7 +206,7 @@ class ClusterBackend(BaseClusterBackend, Backend):
         deadline = version_deadline(op, timeout)
         if not deadline:
             raise error
-        while time.monotonic_ns() < deadline:
+        while monotonic_ns() < deadline:
             interruptible(time.sleep, VERSION_RETRY_S)
             with suppress(NotSupported):
                 return send()

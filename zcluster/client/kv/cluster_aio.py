@@ -8,7 +8,6 @@ backend after the first loop was closed.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from threading import get_ident
@@ -35,6 +34,7 @@ from zcluster.client.session import CLOSED, ClientSession
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.machines.kv.operations import OPERATIONS
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 T = TypeVar("T")
@@ -118,7 +118,7 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
             deadline = version_deadline(op, timeout)
             if not deadline:
                 raise
-            while time.monotonic_ns() < deadline:
+            while monotonic_ns() < deadline:
                 await asyncio.sleep(VERSION_RETRY_S)
                 with suppress(NotSupported):
                     return await send(op, how, timeout)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -22,6 +21,7 @@ from zcluster.base.wire import TTL_MS_MAX, TTL_MS_MIN
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import Op
 from zcluster.errors import Error, InvalidInput, LeaseExpired, Timeout, WrongType
+from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 GRANT_BYTES: Final = 32
@@ -70,7 +70,7 @@ class HeldLease(metaclass=HidesInternals):
     @property
     def alive(self) -> bool:
         """Whether the cluster certainly still has the lease. Once False, it stays False."""
-        return not self.ended and time.monotonic_ns() < self.valid_until and self._forks == liveness.forks
+        return not self.ended and monotonic_ns() < self.valid_until and self._forks == liveness.forks
 
     def on_lost(self, callback: Callable[[], object]) -> None:
         """Call `callback` once if the lease ends without being revoked, or at once if it already has."""
@@ -169,7 +169,7 @@ class Lease(HeldLease):
 
     def grant(self, timeout: float) -> Lease:
         """Request the lease from the cluster, and start keeping it alive."""
-        asked_at = time.monotonic_ns()
+        asked_at = monotonic_ns()
         self._backend.write(self.request(), GRANT_BYTES, timeout)
         return self.granted(asked_at)
 
@@ -222,7 +222,7 @@ class AsyncLease(HeldLease):
     async def _grant(self) -> AsyncLease:
         if self.valid_until:
             return self
-        asked_at = time.monotonic_ns()
+        asked_at = monotonic_ns()
         await self._backend.write(self.request(), GRANT_BYTES, self._timeout)
         return self.granted(asked_at)
 

@@ -8,7 +8,6 @@ reads bypasses the log.
 from __future__ import annotations
 
 import builtins
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from types import TracebackType
@@ -22,6 +21,7 @@ from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
 from zcluster.client.kv.operations import OperationBuilder, Versioned, build_call, checked_range, list_page, take_page
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
+from zcluster.platform.clock import monotonic_ns
 
 T = TypeVar("T")
 Held = TypeVar("Held", bound=HeldLease)
@@ -232,7 +232,7 @@ class _PipelineOperations(Operations, Generic[Held]):
             raise TooLarge(f"a pipeline holds at most {PIPELINE_BYTES_MAX} bytes; execute it and go on with the next")
 
     def _take(self) -> _Frame:
-        taken = _Frame(self._ops, self._results, self._size_bytes, self._asked, time.monotonic_ns())
+        taken = _Frame(self._ops, self._results, self._size_bytes, self._asked, monotonic_ns())
         self._ops, self._results, self._size_bytes, self._asked = [], [], 0, {}
         return taken
 

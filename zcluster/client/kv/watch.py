@@ -8,7 +8,6 @@ A reader may be arbitrarily slow. If it falls behind the cluster's history, it g
 from __future__ import annotations
 
 import asyncio
-import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Generator, Iterator
@@ -19,6 +18,7 @@ from zcluster.base.internals import HidesInternals
 from zcluster.client.requests import TIMEOUT_S_MAX
 from zcluster.client.shield import Doorbell, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
+from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
 ENDED: Final = "this watch is closed; begin another one with kv.watch()"
@@ -182,7 +182,7 @@ class Watch(Reader):
 
     def _wait(self, timeout: float | None) -> Change | None:
         """Return the next change, or None if the watch is closed."""
-        give_up = None if timeout is None else time.monotonic() + timeout
+        give_up = None if timeout is None else monotonic() + timeout
         while (change := next(self._changes, None)) is None:
             if self._forks != liveness.forks:
                 raise Closed("this watch belongs to the parent process; a forked child begins its own")
@@ -190,7 +190,7 @@ class Watch(Reader):
             if self.closed:
                 return None
             if not self._answers:
-                rest_s = None if give_up is None else max(0, give_up - time.monotonic())
+                rest_s = None if give_up is None else max(0, give_up - monotonic())
                 if not interruptible(self._arrived.wait, rest_s):
                     raise no_change(self.prefix, timeout)
                 continue

@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zcluster.platform import common
+from zcluster.platform.clock import monotonic
 from zcluster.platform.common import Life, Thread
 from zcluster.platform.portable import processes
 
@@ -175,13 +176,13 @@ def open_process(pid: int) -> int:
 def has_exited(process: int, timeout_s: float | None = 0.0) -> bool:
     """Wait for the exit of a process from `open_process`, and return whether it has exited."""
     watched = _watcher.by_callers_end[process]
-    give_up = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
+    give_up = monotonic() + (float("inf") if timeout_s is None else timeout_s)
     pause_s = 0.0
     while not common.readable(process, pause_s):
         if watched.has_exited():
             _watcher.report(watched)
             break
-        if (left_s := give_up - time.monotonic()) <= 0:
+        if (left_s := give_up - monotonic()) <= 0:
             return False
         pause_s = min(2 * pause_s + 0.001, left_s, LOOK_S)
     return True

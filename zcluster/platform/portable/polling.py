@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import select
 import sys
-import time
 import weakref
 from _socket import AF_UNIX, SO_RCVBUF, SO_SNDBUF, SOCK_DGRAM, SOL_SOCKET, socket  # `socket` is slow to import
 from contextlib import suppress
 from typing import Final
 
 from zcluster.platform import common
+from zcluster.platform.clock import monotonic
 from zcluster.platform.common import Poller
 
 RECEIVE_FLAGS: Final = 0
@@ -111,15 +111,15 @@ class _Poller:
     def poll(self, timeout_s: float | None, events_max: int = -1, /) -> list[tuple[int, int]]:
         if timeout_s is not None and timeout_s <= 0:
             return self._wait(0)
-        give_up = None if timeout_s is None else time.monotonic() + timeout_s
+        give_up = None if timeout_s is None else monotonic() + timeout_s
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("threading"):
             return self._poll_as_greenlet(float("inf") if give_up is None else give_up)
         self._is_waiting = True
         try:
             while True:
-                ready = self._wait(None if give_up is None else common.poll_ms(give_up - time.monotonic()))
-                if ready or (give_up is not None and time.monotonic() >= give_up):
+                ready = self._wait(None if give_up is None else common.poll_ms(give_up - monotonic()))
+                if ready or (give_up is not None and monotonic() >= give_up):
                     return ready
         finally:
             self._is_waiting = False
@@ -128,10 +128,10 @@ class _Poller:
         """Look and sleep in turn. gevent aborts the program if a descriptor is closed while it waits for it."""
         pause_s = _GREEN_PAUSE_S_MIN
         while True:
-            sys.modules["gevent"].sleep(max(0.0, min(pause_s, give_up - time.monotonic())))
+            sys.modules["gevent"].sleep(max(0.0, min(pause_s, give_up - monotonic())))
             if self._pid != os.getpid():  # unlike threads, greenlets survive a fork; the sockets are the parent's
                 sys.modules["threading"].Event().wait()
-            if (ready := self._wait(0)) or time.monotonic() >= give_up:
+            if (ready := self._wait(0)) or monotonic() >= give_up:
                 return ready
             pause_s = min(1.2 * pause_s, _GREEN_PAUSE_S_MAX)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -15,6 +14,7 @@ from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run_async
 from zcluster.errors import Closed
+from zcluster.platform.clock import monotonic
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
@@ -113,7 +113,7 @@ class AsyncGroup(BaseGroup):
     async def _next(self, timeout: float) -> AsyncBatch | None:
         """Return the next batch, with a task that reports it if it is slow. After `stop`, close and return None."""
         member = self._own_member()
-        delivery = await self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
+        delivery = await self._run(member.next_batch(timeout, self._is_stopped), monotonic() + timeout)
         if delivery is None:
             await self.close()
             return None
@@ -163,7 +163,7 @@ class AsyncGroup(BaseGroup):
         if watcher is not None:
             watcher.cancel()
         with suppress(Closed):
-            await self._run(member.leave(error), time.monotonic() + self._options.ttl)
+            await self._run(member.leave(error), monotonic() + self._options.ttl)
 
     async def __aenter__(self) -> Self:
         await self._run(self._reopen())

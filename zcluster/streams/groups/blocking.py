@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -16,6 +15,7 @@ from zcluster.client.shield import reentered, shielded, shielded_with_undo
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Closed
+from zcluster.platform.clock import monotonic
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
@@ -137,7 +137,7 @@ class Group(BaseGroup):
         self._unseen = None
         if unseen is not None and unseen._member.is_outstanding(unseen._delivery) and not self._is_stopped():
             return unseen
-        delivery = self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
+        delivery = self._run(member.next_batch(timeout, self._is_stopped), monotonic() + timeout)
         if delivery is None:
             self.close()
             return None
@@ -213,7 +213,7 @@ class Group(BaseGroup):
                 if self._watcher_stop is not None:
                     self._watcher_stop.set()
                     self._watcher_stop = None
-                self._run(member.leave(error), time.monotonic() + self._options.ttl)
+                self._run(member.leave(error), monotonic() + self._options.ttl)
 
     def __enter__(self) -> Self:
         """Create the stream and the group if needed.

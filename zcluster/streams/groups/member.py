@@ -16,7 +16,6 @@ has taken one of them. To *forget* a partition is to drop it from memory, whatev
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -41,6 +40,7 @@ from zcluster.errors import (
     Timeout,
     Unknown,
 )
+from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin, letters, origins
 from zcluster.streams.groups.balance import Balancer
@@ -146,7 +146,7 @@ class Member:
         client: StreamClient,
         keys: Keys,
         options: Options,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         host: Host | None = None,
         bell: Bell | None = None,
     ) -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
 from zcluster.config import ClusterSpec
+from zcluster.platform.clock import monotonic
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import AsyncTaskBackend, MapRequest, check_map_arguments
 from zcluster.tasks.client.cluster_aio import AsyncClusterTaskBackend
@@ -85,10 +85,10 @@ async def as_completed(
     Raises:
         TimeoutError: The time limit has passed.
     """
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline = None if timeout is None else monotonic() + timeout
     pending = {_as_future(awaitable) for awaitable in awaitables}
     while pending:
-        left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+        left_s = None if deadline is None else max(0.0, deadline - monotonic())
         done, pending = await asyncio.wait(pending, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
         if not done:
             raise TimeoutError

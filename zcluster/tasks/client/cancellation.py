@@ -12,12 +12,12 @@ no message, and if it is not cancelled soon, it is submitted again.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
+from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 
@@ -156,7 +156,7 @@ class Cancellations:
 
     def _ask_ahead(self, number: int) -> None:
         """If a single cancellation continues a series, ask for the tasks that are likely to be next."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         step = 1 if number > self._last_cancelled else -1
         self._last_cancelled = number
         self._ahead = min(2 * self._ahead + 1, AHEAD_MAX) if now < self._series_until else 0
@@ -171,7 +171,7 @@ class Cancellations:
 
     def _extend_series(self) -> None:
         """Keep the parked calls a little longer, because they may be cancelled next."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         self._series_until = now + AHEAD_NS
         self.unpark_at = now + min(AHEAD_NS, (self._ahead + 10) * MS // 10) if self.parked else NEVER
 

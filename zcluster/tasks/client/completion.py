@@ -7,7 +7,6 @@ there would leave a condition locked, and the connection would hang when it comp
 from __future__ import annotations
 
 import concurrent.futures
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, FIRST_EXCEPTION, Future
@@ -16,6 +15,7 @@ from typing import Any, TypeVar, cast
 
 from zcluster.client.shield import Doorbell, interruptible, shielded
 from zcluster.errors import InvalidInput
+from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED
 
 F = TypeVar("F", bound=Future[Any])
@@ -38,7 +38,7 @@ class _Waiter:
         self._bell = Doorbell()
         self._deadline = None
         if timeout is not None:
-            self._deadline = time.monotonic() + timeout
+            self._deadline = monotonic() + timeout
 
     def add_result(self, future: Future[Any]) -> None:
         self.finished.append(future)
@@ -83,7 +83,7 @@ class _Waiter:
                 return True
             seconds = None
             if self._deadline is not None:
-                seconds = max(0.0, self._deadline - time.monotonic())
+                seconds = max(0.0, self._deadline - monotonic())
             if not interruptible(self._bell.wait, seconds):
                 return False
 

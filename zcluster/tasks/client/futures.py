@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
@@ -15,6 +14,7 @@ from typing import Any, Final, TypeVar
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.errors import Closed
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping import payload
 from zcluster.shipping.definitions import PreparedCall
 from zcluster.tasks.client.backend import TaskBackend
@@ -203,7 +203,7 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
         link.flush()
     if not runner.inside or not _may_block_workers(link):
         return link.channel.wait(call.done, timeout_s)
-    deadline = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
+    deadline = NEVER if timeout_s is None else monotonic_ns() + int(timeout_s * 1e9)
     if call in link.waiting.calls and not _wait_for_inputs(link, call, deadline):
         return call.done()
     return _wait_and_reclaim(link, call, deadline, call.done)
@@ -224,7 +224,7 @@ def _wait_and_reclaim(link: Link, call: Call, deadline: Nanoseconds, done: Calla
         while not done():
             for part in getattr(call, "parts", ()) or (call,):
                 link.reclaim(part, take)
-            left_s = (deadline - time.monotonic_ns()) / 1e9
+            left_s = (deadline - monotonic_ns()) / 1e9
             link.channel.wait(lambda: bool(reclaimed) or done(), max(0.0, min(RECLAIM_INTERVAL_S, left_s)))
             if reclaimed and deadline == NEVER:
                 _run_here(link, reclaimed.pop())
@@ -257,7 +257,7 @@ def _wait_for_inputs(link: Link, call: Call, deadline: Nanoseconds) -> bool:
             stack += reversed(inputs)
             continue
         else:  # it is due, or its inputs are not this connection's
-            left_s = None if deadline == NEVER else max(0.0, (deadline - time.monotonic_ns()) / 1e9)
+            left_s = None if deadline == NEVER else max(0.0, (deadline - monotonic_ns()) / 1e9)
             in_time = link.channel.wait(lambda: top not in waiting.calls or is_over(), left_s)  # noqa: B023
         if not in_time:
             return False

@@ -37,12 +37,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Container
 from contextlib import suppress
-from time import monotonic_ns
 from typing import Final
 
 from zcluster import platform
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
+from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.worker.runner_protocol import LOANED_ARGUMENT_BYTES_MAX, LoanedTask, encode, loan_socket_path

@@ -9,7 +9,6 @@ inputs of an async map, are read by the consumer and never far ahead of it.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
@@ -20,6 +19,7 @@ from typing import Any, Final, cast
 from zcluster.base.types import MS
 from zcluster.client.shield import interruptible, noting_handlers, shielded, witness
 from zcluster.errors import Error, Unpicklable
+from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.program import Program
@@ -192,7 +192,7 @@ class Map:
         self._on_chunk_done = on_chunk_done
         self._link = link
         self.files = link.files
-        self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
+        self._deadline = None if request.timeout is None else monotonic() + request.timeout
         self._buffersize = buffersize
         self._only_ranges = all(type(iterable) is range for iterable in iterables)
         if request.every and buffersize is None and not self._only_ranges:
@@ -376,7 +376,7 @@ class Map:
         """Return the seconds until the map's timeout, or None if it has none."""
         if self._deadline is None:
             return None
-        return max(0.0, self._deadline - time.monotonic())
+        return max(0.0, self._deadline - monotonic())
 
     def cancel(self) -> None:
         """Cancel the items that have not been read yet. Requires the channel's lock."""

@@ -11,11 +11,11 @@ workers, so a worker that has died or is stopped drops out. Runners that another
 from __future__ import annotations
 
 import sys
-import time
 from contextlib import suppress
 from typing import Final
 
 from zcluster.errors import Closed
+from zcluster.platform.clock import monotonic
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import Link
 
@@ -59,14 +59,14 @@ def retire(link: Link, *, unlimited: bool) -> None:
         return
     answers = _Answers(link)
     link.on_output = answers.on_output
-    notice_at = time.monotonic() + NOTICE_S
+    notice_at = monotonic() + NOTICE_S
     request = p.pack(p.RETIRE, p.Retire(program, unlimited))
     with suppress(Closed):
         while answers.unanswered < UNANSWERED_MAX:
             answers.unanswered += 1
             if not link.send(request) or link.channel.wait(answers.complete, REPEAT_S):
                 return
-            if time.monotonic() >= notice_at:
+            if monotonic() >= notice_at:
                 notice_at = float("inf")
                 _notify(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
                 if not unlimited:

@@ -12,12 +12,12 @@ A failed send only marks the sender as disconnected. `session` finds the next ro
 from __future__ import annotations
 
 import logging
-import time
 from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.log import LOGGER
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.definitions import Kind
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
@@ -57,7 +57,7 @@ class Sender:
         self.workers = 1
         self.queue_max: int | None = None
         self.direct_flag = 0
-        self.disconnected_at: Nanoseconds | None = time.monotonic_ns()
+        self.disconnected_at: Nanoseconds | None = monotonic_ns()
         self.flush_at: Nanoseconds = NEVER
         self.definitions = SentDefinitions()
         self.loans = Loans(client, channel, table.unfinished, self._submit_loaned)
@@ -99,7 +99,7 @@ class Sender:
             return
         if self.flush_at == NEVER:
             self._gather_or_flush()
-        elif len(self._outbox) >= self._flush_count or time.monotonic_ns() >= self.flush_at:
+        elif len(self._outbox) >= self._flush_count or monotonic_ns() >= self.flush_at:
             self.flush_gathered()
 
     def expect_dependant(self) -> None:
@@ -108,7 +108,7 @@ class Sender:
         While a loop builds a graph, the workers keep up with it, so `put` alone would send each task singly.
         """
         before = self._released_at
-        self._released_at = time.monotonic_ns()
+        self._released_at = monotonic_ns()
         if self._calls and self.flush_at == NEVER and self._released_at < before + GATHER_NS:
             self.flush_at = self._released_at + BURST_NS
             self._flush_count = TASKS_PER_FRAME
@@ -116,7 +116,7 @@ class Sender:
 
     def _gather_or_flush(self) -> None:
         """Send the outbox now, or set `flush_at` if a burst goes on or the workers have plenty."""
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         if now < self._burst_until:
             self.flush_at = now + BURST_NS
             self._flush_count = TASKS_PER_FRAME
@@ -132,7 +132,7 @@ class Sender:
         """Send the gathered calls. If they are many, a burst begins or goes on."""
         is_burst = len(self._outbox) >= BURST
         self.flush()
-        self._burst_until = time.monotonic_ns() + BURST_NS if is_burst else 0
+        self._burst_until = monotonic_ns() + BURST_NS if is_burst else 0
 
     def flush(self) -> None:
         """Send the calls in the outbox, as far as the router has granted credit."""
@@ -238,7 +238,7 @@ class Sender:
     def disconnect(self) -> None:
         """Note that there is no router, and update `room`. The socket stays open."""
         if self.disconnected_at is None:
-            self.disconnected_at = time.monotonic_ns()
+            self.disconnected_at = monotonic_ns()
         self.count_room()
 
     def resend(self) -> bool:

@@ -10,7 +10,6 @@ the cluster's files show why. If the cluster was removed and created again, the 
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
@@ -20,6 +19,7 @@ from zcluster.client.channel import Channel
 from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Conflict, Error, Timeout
+from zcluster.platform.clock import monotonic_ns
 from zcluster.system import guests
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
@@ -102,7 +102,7 @@ class Session:
         if not sender.connect(hello):
             self._hello_again_at = NEVER
             return
-        self._hello_again_at = time.monotonic_ns() + HELLO_NS
+        self._hello_again_at = monotonic_ns() + HELLO_NS
         if self.was_accepted:
             sender.log(logging.INFO, "the router was replaced; unfinished tasks resubmitted: %d", len(link.calls))
         if sender.resend():
@@ -156,10 +156,10 @@ class Session:
     def watch(self, is_submitted: bool) -> None:
         """Start the deadlines for a new call. `is_submitted`: it needs a router now, and does not wait for inputs."""
         if self.check_at == NEVER:
-            self.check_at = time.monotonic_ns() + CHECK_CLUSTER_NS
+            self.check_at = monotonic_ns() + CHECK_CLUSTER_NS
             self._channel.kick()
         if is_submitted and not self.was_accepted and self._give_up_at == NEVER:
-            self._give_up_at = time.monotonic_ns() + int(ROUTER_S * 1e9)
+            self._give_up_at = monotonic_ns() + int(ROUTER_S * 1e9)
             self._channel.kick()
 
     def next_deadline(self) -> Nanoseconds:
@@ -225,7 +225,7 @@ class Session:
         sender = self._sender
         if sender.disconnected_at is None and not self._ping():
             sender.disconnect()
-        return sender.disconnected_at is not None and time.monotonic_ns() - sender.disconnected_at >= ROUTER_S * 1e9
+        return sender.disconnected_at is not None and monotonic_ns() - sender.disconnected_at >= ROUTER_S * 1e9
 
     def _ping(self) -> bool:
         """Send PING, and return whether the socket took it. No reply is awaited."""

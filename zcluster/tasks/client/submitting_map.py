@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -11,6 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.progress import bar
 
@@ -25,7 +25,7 @@ def submitting_map(
     progress: bool,
 ) -> Iterator[Any]:
     """Submit one task for each chunk, `buffersize` ahead of the results or all at once, and yield results in order."""
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline = None if timeout is None else monotonic() + timeout
     chunks = Chunker(zip(*iterables, strict=False), chunksize)
     submissions = ((submit(partial(_call_each, function), chunk), len(chunk)) for chunk in chunks)
     pending = deque(islice(submissions, buffersize))
@@ -36,7 +36,7 @@ def submitting_map(
         try:
             with bar(lambda: done, total) if progress else nullcontext():
                 while pending:
-                    values = pending[0][0].result(None if deadline is None else max(0, deadline - time.monotonic()))
+                    values = pending[0][0].result(None if deadline is None else max(0, deadline - monotonic()))
                     done += pending.popleft()[1]
                     pending.extend(islice(submissions, 1))
                     yield from values

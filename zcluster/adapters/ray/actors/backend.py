@@ -30,6 +30,7 @@ from zcluster.adapters.ray.actors.host import (
 from zcluster.adapters.ray.results import OBJECT_STORE
 from zcluster.adapters.results import with_inputs
 from zcluster.errors import Conflict, Timeout, WrongType
+from zcluster.platform.clock import monotonic
 from zcluster.tasks.options import RAY
 from zcluster.tasks.protocol import Options
 
@@ -68,8 +69,8 @@ class RayActors:
             finalize(actor.channel, callbacks().call, self._kill, host).atexit = False
             return actor
         host_class = self._host_class.options(**settings, lifetime="detached", get_if_exists=True)
-        deadline = time.monotonic() + ANSWER_S
-        while time.monotonic() < deadline:
+        deadline = monotonic() + ANSWER_S
+        while monotonic() < deadline:
             status = None
             with suppress(ValueError):  # the name is taken: `get_if_exists` is not atomic through a client server
                 host = host_class.remote(identity, construction, *references)

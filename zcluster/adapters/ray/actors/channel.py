@@ -38,6 +38,7 @@ from zcluster.adapters.ray.actors.host import (
 from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, ResultFuture, input_error, with_inputs
 from zcluster.errors import ActorDied, CallCycle, NotSupported
+from zcluster.platform.clock import monotonic
 from zcluster.release.moved import keep_pickled_names
 from zcluster.tasks.client.inputs import Inputs
 from zcluster.tasks.options import RAY
@@ -101,10 +102,10 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
         Raises:
             CallCycle: The actor waits for this call, directly or through other actors.
         """
-        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        deadline = monotonic() + (float("inf") if timeout is None else timeout)
         host.wait, earlier = Wait(time.time_ns(), self.identity), None
         try:
-            while (left_s := deadline - time.monotonic()) > 0 and not wait([self], min(left_s, CYCLE_CHECK_S)).done:
+            while (left_s := deadline - monotonic()) > 0 and not wait([self], min(left_s, CYCLE_CHECK_S)).done:
                 cycle = _find_cycle(host)
                 # The waits are read one by one, so only the same cycle twice is proof. The latest wait gives way.
                 if cycle and cycle == earlier and max(cycle) == host.wait:

@@ -1,0 +1,18 @@
+"""The monotonic clock, out of the reach of libraries that fake time.
+
+Deadlines and leases are compared between threads and between processes, so all of them must read the kernel's clock.
+freezegun replaces the functions of `time`, and every global of any module that is one of them. These functions come
+from a private instance of that built-in module. They are as fast, and are real even if time is frozen at this import.
+
+The time of day and `sleep` are not here. A test may set the first, and gevent must be able to replace the second.
+"""
+
+from collections.abc import Callable
+from importlib.machinery import BuiltinImporter, ModuleSpec
+
+_private = BuiltinImporter.create_module(ModuleSpec("time", None))
+assert _private is not None
+BuiltinImporter.exec_module(_private)
+
+monotonic: Callable[[], float] = _private.monotonic
+monotonic_ns: Callable[[], int] = _private.monotonic_ns
