@@ -62,7 +62,7 @@ def _target(app: App, file: str) -> Path | BinaryIO:
 @click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
 @pass_app
 def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool, timeout: float) -> None:
-    r"""Save all keys and streams of a running cluster to FILE (`-`: standard output), without downtime.
+    """Save all keys and streams of a running cluster to FILE (`-`: standard output), without downtime.
 
     The backup contains every write that was acknowledged before the command started. An existing file is not replaced
     (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).

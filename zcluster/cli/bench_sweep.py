@@ -70,7 +70,7 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
 @pass_app
 @click.pass_context
 def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
-    r"""Measure throughput against latency with 1, 2, 4, … callers, until two steps in a row gain less than 5%.
+    """Measure throughput against latency with 1, 2, 4, … callers, until two steps in a row gain less than 5%.
 
     By default the running cluster is measured. With --engine, --balance or several values of a setting, each
     combination gets a temporary cluster and a curve in the same plot. The clusters take turns at each step.

@@ -47,7 +47,7 @@ def call(
     keywords: tuple[str, ...],
     timeout: float | None,
 ) -> None:
-    r"""Call a method of a service and print its result; exit 10 if it raises an exception.
+    """Call a method of a service and print its result; exit 10 if it raises an exception.
 
     Each ARGUMENT and VALUE is parsed as JSON if possible, and gets its parameter's annotated type if it fits that. So
     12345 stays a string for `str`. A string is printed as it is, and other results as JSON if possible. A generator's

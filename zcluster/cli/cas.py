@@ -20,7 +20,7 @@ from zcluster.cli.shared.values import key_argument, timeout_option, value_bytes
 def cas(
     ctx: click.Context, app: App, key: str, values: tuple[str, ...], absent: bool, remove: bool, timeout: float
 ) -> None:
-    r"""Set KEY to NEW if its current value is EXPECTED; otherwise change nothing and exit 6.
+    """Set KEY to NEW if its current value is EXPECTED; otherwise change nothing and exit 6.
 
     \b
     zcluster cas lock --absent me        take it if it is free

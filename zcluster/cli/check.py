@@ -41,7 +41,7 @@ VERDICT_CODES: Final = {"linearizable": 0, "not_linearizable": CHECK_FAILED, "un
 @pass_app
 @click.pass_context
 def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Path | None) -> None:
-    r"""Check that a HISTORY of client operations (`-`: standard input) is linearizable.
+    """Check that a HISTORY of client operations (`-`: standard input) is linearizable.
 
     Exits 0 if it is, and 8 if it is not, showing a minimal part that proves the violation. Exits 7 if the check timed
     out or no operation succeeded, and 2 if the file is not a history. Each line is one operation, as a JSON object:

@@ -17,7 +17,7 @@ from zcluster.cli.shared.values import key_argument, timeout_option
 @timeout_option
 @pass_app
 def incr(app: App, key: str, by: int, ttl: float | None, timeout: float) -> None:
-    r"""Increment the number under KEY, and print the result. A missing key counts as 0.
+    """Increment the number under KEY, and print the result. A missing key counts as 0.
 
     \b
     zcluster incr requests/ada --ttl 1m      count requests for one minute from the first

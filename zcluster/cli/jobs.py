@@ -256,7 +256,7 @@ def enqueue(
     timeout: float | None,
     **options: Any,
 ) -> None:
-    r"""Store a job and print its id. The function is not imported here.
+    """Store a job and print its id. The function is not imported here.
 
     Each ARGUMENT and VALUE is parsed as JSON if possible. It stays a string otherwise, and if the parameter's
     annotation takes only the string, as `str` does.

@@ -165,7 +165,7 @@ def schedule(
     priority: int | None,
     **timing: Any,
 ) -> None:
-    r"""Store the schedule NAME, or replace it. The arguments are parsed as for `enqueue`.
+    """Store the schedule NAME, or replace it. The arguments are parsed as for `enqueue`.
 
     \b
     zcluster jobs schedule report-ada shop.jobs:report ada --cron "0 7 * * 1"

@@ -23,7 +23,7 @@ from zcluster.text.escaping import escape
 def keys(
     app: App, prefix: str, values: bool, count: bool, after: str | None, limit: int | None, timeout: float
 ) -> None:
-    r"""List the keys that begin with PREFIX (default: all keys), sorted, one per line, from a consistent snapshot.
+    """List the keys that begin with PREFIX (default: all keys), sorted, one per line, from a consistent snapshot.
 
     A key or value that cannot be printed on one line is shown as a JSON string. Use --json for exact output.
 

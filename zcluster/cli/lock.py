@@ -71,7 +71,7 @@ def _needs_next_word(word: str, with_value: set[str]) -> bool:
 @pass_app
 @click.pass_context
 def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl: float, timeout: float | None) -> None:
-    r"""Run COMMAND while holding the lock NAME, and exit with its exit code.
+    """Run COMMAND while holding the lock NAME, and exit with its exit code.
 
     The lock is held until COMMAND and all processes that it started have exited. If the lock is lost, they are
     terminated and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its

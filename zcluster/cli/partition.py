@@ -40,7 +40,7 @@ def partition(
     direction: Any,
     seconds: float | None,
 ) -> None:
-    r"""Cut the network between replicas. This replaces any earlier partition.
+    """Cut the network between replicas. This replaces any earlier partition.
 
     SIDE is a comma-separated list of nodes (n1,n2), or leader, followers, random. The nodes that you do not name form
     one more side. Only traffic between replicas is cut, including checkpoint transfers. Clients, workers and the router

@@ -21,7 +21,7 @@ from zcluster.cli.shared.values import key_argument, timeout_option, value_bytes
 @timeout_option
 @pass_app
 def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float) -> None:
-    r"""Store VALUE under KEY, and wait until a majority (or accept quorum) has it on disk.
+    """Store VALUE under KEY, and wait until a majority (or accept quorum) has it on disk.
 
     \b
     zcluster put greeting hello

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 def watch(
     app: App, prefix: str, values: bool, previous: bool, since: int | None, limit: int | None, timeout: float | None
 ) -> None:
-    r"""Print changes to the keys that begin with PREFIX (default: all keys), one per line, until Ctrl-C.
+    """Print changes to the keys that begin with PREFIX (default: all keys), one per line, until Ctrl-C.
 
     Each line has the revision, `put` or `delete`, and the key, separated by tabs. The value and the previous value
     follow if requested. With --json each line is an object that always has the value (null if the key was deleted).

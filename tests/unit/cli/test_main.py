@@ -30,17 +30,32 @@ def test_verbs_are_documented() -> None:
         assert not place.summary.endswith(".")
 
 
-def test_help_names_no_repository_files() -> None:
-    def texts(command: click.Command, context: click.Context) -> list[str]:
-        found = [command.get_help(context)]
-        if isinstance(command, click.Group):
-            for name in command.list_commands(context):
-                below = command.get_command(context, name)
-                assert below is not None
-                found += texts(below, click.Context(below, context, name))
-        return found
+def help_pages(command: click.Command, context: click.Context) -> list[tuple[click.Command, str]]:
+    """Render the help of a command, and of all commands below it."""
+    pages = [(command, command.get_help(context))]
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            below = command.get_command(context, name)
+            assert below is not None
+            pages += help_pages(below, click.Context(below, context, name))
+    return pages
 
-    shown = texts(root, click.Context(root, info_name="zcluster"))
+
+def test_every_help_shows_its_examples_line_by_line() -> None:
+    examples = 0
+    for command, page in help_pages(root, click.Context(root, info_name="zcluster")):
+        assert "\\b" not in page and page.replace("\n", "").isprintable(), command.name
+        shown = [line.strip() for line in page.splitlines()]
+        for paragraph in (command.help or "").split("\n\n"):
+            lines = [line.strip() for line in paragraph.replace("\b", "").strip().splitlines()]
+            if "\b" in paragraph or sum(line.startswith("zcluster ") for line in lines) > 1:
+                examples += 1
+                assert [line for line in lines if line not in shown] == [], command.name
+    assert examples > 10
+
+
+def test_help_names_no_repository_files() -> None:
+    shown = [page for _, page in help_pages(root, click.Context(root, info_name="zcluster"))]
     assert len(shown) > len(VERBS)
     assert [
         line for text in shown for line in text.splitlines() if re.search(r"\b(docs|examples|bin)/|\.md\b", line)
