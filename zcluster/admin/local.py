@@ -20,8 +20,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack
 
-import msgspec
-
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
@@ -47,6 +45,7 @@ from zcluster.system.control import collect_supervisors
 READY_S: Final = 60.0
 STOP_S: Final = 5.0
 """Time for a clean stop of a cluster whose data is kept. SIGKILL follows, which loses no acknowledged write either."""
+DEFAULTS: Final = Settings()
 
 
 class OtherSettings(TypedDict, total=False):
@@ -85,18 +84,19 @@ class OtherSettings(TypedDict, total=False):
 class LocalCluster(Cluster):
     """Start a private cluster, and wait until it is ready. The cluster stops when it is closed or this process exits.
 
-    No process is left running after an error.
+    No process is left running after an error. The defaults below are those of a new cluster.
 
     Args:
-        nodes: number of nodes, 1 to 9.
-        workers: number of workers per node.
-        engine: the consensus protocol, raft or paxos. With paxos, the setting `accept_quorum` is the number of nodes
-            that must accept a write; a new proposer then needs nodes - accept_quorum + 1. Default: majorities.
-        durability: when writes are synced to disk: fsync, interval:10ms or none.
-        balance: how tasks are spread over workers: round_robin, random, least_loaded, power_of_two, or
+        nodes: number of nodes, 1 to 9. Default: 3.
+        workers: number of workers per node. Default: 1.
+        engine: the consensus protocol, raft (default) or paxos. With paxos, the setting `accept_quorum` is the number
+            of nodes that must accept a write, by default a majority; a new proposer needs nodes - accept_quorum + 1.
+        durability: when writes are synced to disk: fsync (default), interval:10ms or none.
+        balance: how tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two, or
             "module:function" for a policy of your own (see `zcluster.tasks.balancing`).
-        transport: ipc, or tcp (127.0.0.1, encrypted).
-        data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. Default: a
+        transport: ipc (default), or tcp (127.0.0.1, encrypted).
+        data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. That one changes
+            only the settings that it is given, except that it has workers unless it says `workers=0`. Default: a
             private directory in $ZCLUSTER_HOME or the temporary directory, removed at the end.
         restore: a backup file to start from. Settings that are not parameters here then default to those of the
             original cluster.
@@ -114,27 +114,31 @@ class LocalCluster(Cluster):
 
     def __init__(
         self,
-        nodes: int = 3,
-        workers: int = 1,
-        engine: Engine = "raft",
-        durability: Durability = "fsync",
-        balance: Balance | str = "round_robin",
-        transport: Transport = "ipc",
+        nodes: int | None = None,
+        workers: int | None = None,
+        engine: Engine | None = None,
+        durability: Durability | None = None,
+        balance: Balance | str | None = None,
+        transport: Transport | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         restore: str | os.PathLike[str] | None = None,
         **settings: Unpack[OtherSettings],
     ) -> None:
         system.require_platform()
-        given: dict[str, Any] = {
+        named = {
             "nodes": nodes,
             "workers": workers,
             "engine": engine,
             "durability": durability,
             "balance": balance,
             "transport": transport,
-            **settings,
         }
-        wanted = make_settings(**given)
+        given: dict[str, Any] = {name: value for name, value in named.items() if value is not None}
+        given.update(settings)
+        for_new = {name: getattr(DEFAULTS, name) for name in named} | given
+        path = None if data_dir is None else Path(data_dir).expanduser().absolute()
+        kept = _find_kept(path) if path is not None and restore is None else None
+        wanted = make_settings(**for_new) if kept is None else kept.settings
         check_balance(given)
         self._creator_pid = os.getpid()
         self._closed = True
@@ -142,14 +146,14 @@ class LocalCluster(Cluster):
         changes: dict[str, Any] = {}
         private = None
         try:  # Ctrl-C at any point must remove the private directory
-            if data_dir is None:
+            if path is None:
                 private = ephemeral_directory()
-                spec = _create_private(private, wanted, given, restore)
+                spec = _create_private(private, wanted, for_new, restore)
             elif restore is not None:
-                spec = _restore(restore, "local", Path(data_dir).expanduser().absolute(), given)
+                spec = _restore(restore, "local", path, for_new)
             else:
-                spec = _open_kept(Path(data_dir), wanted)
-                changes = msgspec.structs.asdict(wanted)
+                spec = kept or create("local", wanted, directory=path)
+                changes = _changes_of_kept(spec, given)
             super().__init__(spec.directory)
             self._closed = False
         except BaseException:
@@ -165,7 +169,7 @@ class LocalCluster(Cluster):
             _open_clusters.add(self)
             wait_started(self, READY_S)
             if self.spec.settings.gateway:
-                wait_gateway(self.control)
+                wait_gateway(self.control, must_serve=kept is None or "gateway" in given)
         except BaseException:
             self.close()
             raise
@@ -260,13 +264,27 @@ def _remove_unstarted(path: Path) -> None:
     run_files.remove_tree(path)
 
 
-def _open_kept(path: Path, wanted: Settings) -> ClusterSpec:
-    """Open the cluster in the user's `data_dir`, or create one there."""
-    path = path.expanduser().absolute()
+def _find_kept(path: Path) -> ClusterSpec | None:
+    """Return the cluster in the user's `data_dir`, if there is one."""
     try:
         return load_spec(path)
     except NotRunning:
-        return create("local", wanted, directory=path)
+        return None
+
+
+def _changes_of_kept(spec: ClusterSpec, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings to apply to the cluster in `data_dir`. Warn if it keeps a weak durability unasked."""
+    if "durability" not in given and spec.settings.durability != DEFAULTS.durability:
+        import logging
+
+        logging.getLogger("zcluster").warning(
+            "the cluster in %s keeps durability=%r, so a power failure can lose writes; pass durability= to choose",
+            spec.directory,
+            spec.settings.durability,
+        )
+    if spec.settings.workers == 0:  # programs rely on a LocalCluster running their tasks by default
+        return {"workers": DEFAULTS.workers, **given}
+    return given
 
 
 class _Guardian:

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.e2e.supervisor.conftest import COMMANDS, kill_supervisor, pids, started_below
 from tests.polling import until
@@ -80,6 +81,23 @@ def test_one_node_and_bad_settings(home: Path) -> None:
     assert_nothing_left(home)
 
 
+def test_data_dir_changes_only_the_given_settings(home: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    data = tmp_path / "mine"
+    with LocalCluster(1, 2, "paxos", "none", "random", data_dir=data, quota_bytes=1 << 30, queue_max=50) as cluster:
+        first = cluster.spec.settings
+    assert "durability" not in caplog.text
+    with LocalCluster(data_dir=data, balance="round_robin", queue_max=60) as cluster:
+        assert cluster.spec.settings == replace(first, balance="round_robin", queue_max=60)
+    assert "keeps durability='none'" in caplog.text
+
+
+def test_data_dir_has_workers_by_default(home: Path, tmp_path: Path) -> None:
+    with LocalCluster(nodes=1, workers=0, data_dir=tmp_path / "mine") as cluster:
+        assert cluster.spec.settings.workers == 0
+    with LocalCluster(data_dir=tmp_path / "mine") as cluster:
+        assert cluster.spec.settings.workers == 1
+
+
 def test_data_dir_is_kept(home: Path, tmp_path: Path) -> None:
     data = tmp_path / "mine"
     with LocalCluster(nodes=2, data_dir=data) as cluster:
@@ -91,7 +109,7 @@ def test_data_dir_is_kept(home: Path, tmp_path: Path) -> None:
     with LocalCluster(nodes=2, data_dir=data, balance="random") as cluster:
         assert cluster.spec.cluster_id == cluster_id
     with pytest.raises(Conflict, match="nodes is 2, not 3"):
-        LocalCluster(data_dir=data)
+        LocalCluster(nodes=3, data_dir=data)
     assert (data / "cluster.json").exists()
     assert started_below(tmp_path) == []
 
