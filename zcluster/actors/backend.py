@@ -161,6 +161,13 @@ class ActorRef(Protocol):
         """
 
 
+class DormantActor(NamedTuple):
+    """A named actor that could not be constructed again. `explanation` has the cause and the remedies."""
+
+    actor: ActorRef
+    explanation: str
+
+
 class ActorBackend(Protocol):
     """The actors of one cluster. Safe for many threads; every method may block."""
 
@@ -178,6 +185,9 @@ class ActorBackend(Protocol):
 
     def find(self, name: str, options: Options) -> ActorRef | None:
         """Return the living actor of this name, if there is one. `options.retries` applies to its calls."""
+
+    def find_dormant(self, name: str) -> DormantActor | None:
+        """Return the dead actor of this name whose arguments are kept, if there is one."""
 
     def warn_if_outdated(self, actor: ActorRef) -> None:
         """Warn if the class of a named actor has changed since its construction, and the backend can tell."""

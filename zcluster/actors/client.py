@@ -48,6 +48,9 @@ class Actors:
         _check_options(self._options)
         actor = self._find(name)
         if actor is None:
+            dormant = self._backend.find_dormant(name)
+            if dormant is not None:
+                raise UnknownActor(dormant.explanation)
             names = sorted(repr(info.name) for info in self.list() if info.name)
             shown = ", ".join(names[:_NAMES_SHOWN_MAX]) + (", ..." if len(names) > _NAMES_SHOWN_MAX else "")
             raise UnknownActor(
@@ -72,6 +75,9 @@ class Actors:
             False if there is no such actor, or if it had ended before.
         """
         reference = actor.__actor__ if isinstance(actor, ActorHandle) else self._find(actor)
+        if reference is None and isinstance(actor, str):
+            dormant = self._backend.find_dormant(actor)
+            return dormant is not None and self._backend.end(dormant.actor)
         return reference is not None and self._backend.end(reference)
 
     def _find(self, name: str) -> ActorRef | None:

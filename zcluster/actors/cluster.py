@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zcluster.actors import control, monitor
-from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef
+from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef, DormantActor
 from zcluster.actors.future import CallFuture
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import ActorRecord
@@ -94,6 +94,12 @@ class ClusterActors:
     def find(self, name: str, options: Options) -> ActorRef | None:
         record = control.find(self._spec, name)
         return None if record is None else self._refer(record, options)
+
+    def find_dormant(self, name: str) -> DormantActor | None:
+        for record in control.list_dormant(self._spec):
+            if record.name == name:
+                return DormantActor(self._refer(record, Options()), control.explain_dormant(self._spec, record))
+        return None
 
     def _refer(self, record: ActorRecord, options: Options) -> ClusterRef:
         spec = self._spec

@@ -54,6 +54,21 @@ def find(spec: ClusterSpec, name: str) -> ActorRecord | None:
     return next((record for record in reversed(list_actors(spec)) if name and record.name == name), None)
 
 
+def list_dormant(spec: ClusterSpec) -> list[ActorRecord]:
+    """Return the dead actors whose arguments are kept for another attempt."""
+    return [record for record in list_actors(spec, ended=True) if record.dormant]
+
+
+def explain_dormant(spec: ClusterSpec, record: ActorRecord) -> str:
+    """Say why an actor is dormant, and how to bring it back or remove it."""
+    program = command(spec.path)
+    return (
+        f"{record.label} is dead: {record.cause} (restarts used: {record.deaths} of {record.restarts}). "
+        f"Its arguments are kept. To try again: {program} restart router; "
+        f"to delete them: {program} actors end {record.id}"
+    )
+
+
 def locate(spec: ClusterSpec, actor_id: str, after: int = 0, timeout_s: float | None = None) -> ActorRecord:
     """Wait until the actor takes calls in an incarnation later than `after`, and return its record.
 
@@ -101,6 +116,8 @@ def _death(spec: ClusterSpec, actor_id: str, record: ActorRecord | None) -> Acto
         return ActorDied(f"the actor {actor_id} no longer exists. {reason}")
     used = f" (restarts used: {record.deaths} of {record.restarts})" if record.deaths else ""
     error = ActorDied(f"{record.label} is dead: {record.cause}{used}")
+    if record.dormant:
+        error = ActorDied(explain_dormant(spec, record))
     if record.exception:
         error.__cause__ = load_exception(record.exception)
     return error
@@ -161,12 +178,14 @@ def end(spec: ClusterSpec, actor_id: str, cause: str = "it was ended", wait: boo
 def end_all(
     spec: ClusterSpec, actor_ids: Collection[str], cause: str, wait: bool = True, timeout_s: float = ROUTER_S
 ) -> list[str]:
-    """Do `end` for several actors at once, and return those that were alive. `timeout_s`: for reaching the router."""
-    living = [actor_id for actor_id in actor_ids if (record := read(spec, actor_id)) is not None and record.alive]
+    """Do `end` for several actors at once, and return those that it has ended. `timeout_s`: to reach the router."""
+    living = [
+        actor_id for actor_id in actor_ids if (record := read(spec, actor_id)) is not None and record.can_be_ended
+    ]
     if living:
         for _ in _ask_repeatedly(spec, [queries.EndActor(actor_id, cause) for actor_id in living], timeout_s):
-            records = (_wait(spec, actor_id, lambda now: not now.alive, ASK_S) for actor_id in living)
-            if not any(record is not None and record.alive for record in records):
+            records = (_wait(spec, actor_id, lambda now: not now.can_be_ended, ASK_S) for actor_id in living)
+            if not any(record is not None and record.can_be_ended for record in records):
                 break
         else:
             raise _no_effect(spec, "the actor may still be running", timeout_s)

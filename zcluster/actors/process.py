@@ -16,6 +16,7 @@ from zcluster.actors.connection import Addresses
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import address_of, socket_file_of
 from zcluster.config import load_spec
+from zcluster.shipping.setup.environment import add_cluster_path
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
 
@@ -31,7 +32,11 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     """
     from zcluster.actors import server, sources  # the creator imports this module too, and needs no server
 
-    sources.store(ActorFiles(Path(startup.directory)), actor_id, cls)
+    files = ActorFiles(Path(startup.directory))
+    record = files.read(actor_id)
+    if record is not None and record.is_kept and record.incarnation > 1:
+        add_cluster_path()  # after an upgrade, its creator's environment may be deleted while it runs
+    sources.store(files, actor_id, cls)
     with become_actor(actor_id) as listeners:
         server.serve(server.Server(cls, listeners, actor_id), cls, lambda: cls(*args, **kwargs))
 

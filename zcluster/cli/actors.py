@@ -31,11 +31,15 @@ CAUSE: Final = "it was ended with `zcluster actors end`"
 @click.pass_context
 def actors(ctx: click.Context, app: App, ended: bool) -> None:
     """List the actors, the oldest first. RESTARTS shows how many an actor has used, and how many it is allowed."""
+    from zcluster.actors import control
+
     if ctx.invoked_subcommand is not None:
         return
     cluster = app.running_cluster()
     described = overview.actors(cluster.directory, ended=ended)
     app.emit({"actors": plain(described)})
+    for record in control.list_dormant(cluster.spec):
+        app.say(escape(f"warning: {control.explain_dormant(cluster.spec, record)}"))
     if not described:
         app.show('No actors. A program creates one with: client.options(name="model").actor(Model)')
         return
@@ -81,13 +85,13 @@ def end(app: App, names: tuple[str, ...], every: bool) -> None:
     if bool(names) == every:
         raise click.UsageError("give either the names or ids of actors, or --all")
     cluster = app.running_cluster("the actors to end")
-    living = control.list_actors(cluster.spec)
-    known = {record.id: record for record in living} | {record.name: record for record in living if record.name}
+    records = [*control.list_dormant(cluster.spec), *control.list_actors(cluster.spec)]
+    known = {record.id: record for record in records} | {record.name: record for record in records if record.name}
     if unknown := [name for name in names if name not in known]:
         message = f"no actor {' or '.join(map(repr, unknown))}; list them: {app.command} actors"
         app.emit({"error": {"type": "NotFound", "message": message}})
         not_found(app, message)
-    chosen = {record.id: record for record in (living if every else [known[name] for name in names])}
+    chosen = {record.id: record for record in (records if every else [known[name] for name in names])}
     if chosen:
         whom = next(iter(chosen.values())).label if len(chosen) == 1 else plural(len(chosen), "actor")
         app.confirm(f"End {whom}? The state is lost.")

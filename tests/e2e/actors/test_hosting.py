@@ -7,6 +7,7 @@ import random
 import signal
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -278,6 +279,61 @@ def test_only_a_named_actor_with_restarts_outlasts_a_stop_and_no_workers_means_n
             plain.get().result(WAIT_S)
         client.actors.end(box)
         assert not list((cluster.directory / "actors").iterdir())
+
+
+def create_greeter(cluster: zcluster.LocalCluster, directory: Path, preamble: str = "") -> Path:
+    """Let another program create the actor "greeter", and return the file of the installed package that it needs."""
+    library = directory / "site-packages" / "wording.py"
+    library.parent.mkdir()
+    library.touch()
+    (directory / "greeter.py").write_text(
+        "import click\nclass Greeter:\n"
+        "    def __init__(self, word): import wording; self.word = word\n"
+        "    def greet(self): return click.unstyle(self.word)\n"
+    )
+    source = (
+        f"import sys, greeter\nsys.path.append({str(library.parent)!r})\n{preamble}\n"
+        "client.options(name='greeter', restarts=2).actor(greeter.Greeter, 'hello').greet().result()\n"
+    )
+    with start_program(cluster, directory / "create.py", source) as program:
+        assert program.communicate(timeout=WAIT_S)[0] == ""
+    return library
+
+
+def test_a_named_actor_outlives_the_environment_of_its_creator(cluster, client, tmp_path: Path) -> None:
+    packages = sysconfig.get_path("purelib")
+    link = tmp_path / "old" / "site-packages"
+    link.parent.mkdir()
+    link.symlink_to(packages)
+    create_greeter(cluster, tmp_path, f"sys.path[sys.path.index({packages!r})] = {str(link)!r}")
+    link.unlink()
+    cluster.restart()
+    assert client.actors.get("greeter").greet().result(WAIT_S) == "hello"
+
+
+def test_an_import_error_does_not_delete_the_arguments_of_a_named_actor(cluster, client, tmp_path: Path) -> None:
+    library = create_greeter(cluster, tmp_path)
+    greeter = client.actors.get("greeter")
+
+    def break_import() -> None:
+        library.unlink()
+        os.kill(record_of(cluster, greeter).pid, signal.SIGKILL)
+        until(lambda: control.list_dormant(cluster.spec))
+
+    break_import()
+    with pytest.raises(zcluster.UnknownActor, match=r"wording.* restart router"):
+        client.actors.get("greeter")
+    with pytest.raises(zcluster.ActorDied, match="arguments are kept"):
+        greeter.greet().result(WAIT_S)
+    library.touch()
+    cluster.restart("router")
+    until(client.actors.list)
+    assert greeter.greet().result(WAIT_S) == "hello"
+    assert record_of(cluster, greeter).deaths == 0
+
+    break_import()
+    assert client.actors.end("greeter")
+    assert not list((cluster.directory / "actors").iterdir())
 
 
 def test_under_random_kills_every_call_ends_and_none_runs_twice(cluster, client, tmp_path: Path) -> None:

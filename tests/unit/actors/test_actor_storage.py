@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from zcluster.actors.hosting import router as actors
 from zcluster.actors.hosting.files import ActorFiles
@@ -99,6 +100,22 @@ def test_kept_actor_of_another_version_is_dead_and_says_why(backend, versions) -
     record = start_with_kept(backend, KEPT_SAMPLE % versions)
     assert record.state == "dead"
     assert "another version" in record.cause
+    actors.Actors(backend).close()
+    assert ActorFiles(backend.spec.path).read("a").dormant
+    assert (backend.spec.path / "actors" / "a.recipe").read_bytes() == b"the recipe"
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_dormant_actor_loses_its_files_when_it_is_ended_or_replaced(backend, is_replaced) -> None:
+    start_with_kept(backend, KEPT_SAMPLE % ("2.7", p.PROTOCOL))
+    router = actors.Actors(backend)
+    if is_replaced:
+        router.create(replace(wanted("b"), name="model"))
+    else:
+        router.end("a", "it was ended")
+    router.turn(0)
+    router.close()
+    assert not ActorFiles(backend.spec.path).read("a").dormant
     assert not list((backend.spec.path / "actors").iterdir())
 
 

@@ -37,6 +37,9 @@ class Backend:
     def find(self, name, options):
         return next((actor for actor in self.actors if actor.name == name), None)
 
+    def find_dormant(self, name):
+        return None
+
     def warn_if_outdated(self, actor):
         pass
 

@@ -183,6 +183,7 @@ class FakeCluster:
         self.staying = list(self.nodes)
         self.spec = SimpleNamespace(
             cluster_id="c",
+            path=directory,
             nodes=tuple(self.nodes.values()),
             settings=SimpleNamespace(
                 group="", workers=1, nodes=3, preferred_leader="", engine="raft", balance="round_robin"

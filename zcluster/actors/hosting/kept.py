@@ -57,9 +57,9 @@ class KeptActors:
         """
         from zcluster.system.run_files import write_file  # routers start faster without it
 
-        if not (record.name and record.restarts):
+        if not record.is_kept:
             return
-        if not record.alive:
+        if not record.can_be_ended:
             self._remove(record.id)
             return
         make_directory(self._directory)
@@ -67,11 +67,13 @@ class KeptActors:
             link_or_copy(self._files.recipe_path(record.id), self._directory / f"{record.id}.recipe")
         earlier = self.read(record.id)
         protocol = PROTOCOL if earlier is None else earlier.protocol  # the recipe never changes
-        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(PYTHON, protocol, record)))
+        python = earlier.python if earlier is not None and record.dormant else PYTHON
+        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(Kept(python, protocol, record)))
 
     def restore(self, present: list[ActorRecord]) -> list[ActorRecord]:
-        """Put back the recipes of the kept actors that are not `present` in run/, and return their next records."""
-        ids, names = {record.id for record in present}, {record.name for record in present if record.alive}
+        """Put back the recipes of kept actors that are dormant or not `present` in run/. Return their next records."""
+        ids = {record.id for record in present if not record.dormant}
+        names = {record.name for record in present if record.alive}
         restored = []
         for actor_id in sorted({path.stem for path in self._directory.glob("[!.]*")} - ids):
             kept = self.read(actor_id)
@@ -87,17 +89,20 @@ class KeptActors:
         record = msgspec.structs.replace(
             kept.record, incarnation=kept.record.incarnation + 1, worker="", worker_process=None, pid=0
         )
+        if record.dormant:
+            record = msgspec.structs.replace(record, dormant=False, deaths=0, exception=b"")
         problem = "it was created with another version of Python or zcluster"
         try:
             make_directory(self._files.directory)
             if kept.python == PYTHON and RECIPE_PROTOCOL_MIN <= kept.protocol <= PROTOCOL:
                 link_or_copy(self._directory / f"{record.id}.recipe", self._files.recipe_path(record.id))
                 state = STARTING if record.state == STARTING else RESTARTING
-                return msgspec.structs.replace(record, state=state, cause="the cluster was stopped")
+                cause = record.cause if kept.record.dormant else "the cluster was stopped"
+                return msgspec.structs.replace(record, state=state, cause=cause)
         except OSError as error:
             problem = f"its arguments cannot be read: {error}"
         cause = f"it has not come back with the cluster, because {problem}. Create it again, or deploy it as a service"
-        return msgspec.structs.replace(record, state=DEAD, cause=cause)
+        return msgspec.structs.replace(record, state=DEAD, cause=cause, dormant=True)
 
     def _remove(self, actor_id: str) -> None:
         for suffix in (".json", ".recipe"):

@@ -6,6 +6,9 @@
                                  '--it dies, and no restart is left-----------------------------------> DEAD
 
 Each construction has a process of its own, an *incarnation*, numbered from 1.
+
+An actor with a name and `restarts` that is DEAD because it could not be constructed again is *dormant*: its recipe
+stays on disk, and the next router tries again. Ending it, or giving its name to another actor, removes the recipe.
 """
 
 from __future__ import annotations
@@ -47,6 +50,16 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
     cause: str = ""  # why the actor was ended, or else why its last process died
     exception: bytes = b""  # the constructor's, pickled, if that is the cause of DEAD
     service: str = ""  # the name of the service, if the actor is a replica
+    dormant: bool = False
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the actor is to come back after the cluster was stopped."""
+        return bool(self.name and self.restarts)
+
+    @property
+    def can_be_ended(self) -> bool:
+        return self.alive or self.dormant
 
     @property
     def alive(self) -> bool:

@@ -6,6 +6,7 @@ Rules:
   * A death uses up one of the actor's `restarts`. A worker that stops in order uses up none, but an actor without the
     option ends with it all the same, because its state is lost.
   * An exception of the first construction is final. That of a later one counts as a death, since its cause may pass.
+  * A kept actor whose last restart fails in its imports or its constructor becomes dormant.
   * An actor that keeps dying waits longer before each restart.
 
 `records` has the states. Files, sockets and the evidence of deaths belong to `router`.
@@ -41,6 +42,8 @@ class Registry:
     """
 
     def __init__(self, records: Iterable[ActorRecord] = ()) -> None:
+        records = list(records)
+        self._dormant = {record.id: record for record in records if record.dormant}
         self.records = {record.id: record for record in records if record.state != a.DEAD}
         self.changed: dict[str, ActorRecord] = {}
         self.outdated: set[ProcessId] = set()
@@ -56,11 +59,16 @@ class Registry:
         for other in self.records.values() if record.name else ():
             if other.name == record.name and other.alive:
                 return other
+        for dormant in list(self._dormant.values()):
+            if dormant.name == record.name:
+                self.end(dormant.id, "another actor has taken its name")
         self._due[record.id] = 0
         return self._update(record)
 
     def end(self, actor_id: str, cause: str) -> None:
         """End an actor for good, unless it has ended."""
+        if actor_id in self._dormant:
+            self._bury(self._dormant.pop(actor_id), cause)
         record = self.records.get(actor_id)
         if record is None or not record.alive:
             return
@@ -110,7 +118,8 @@ class Registry:
         elif report.phase == hosting.EVICTED and record.restarts:
             self._place_again(record, 0, state=a.RESTARTING, cause=report.cause)
         elif record.deaths >= record.restarts or (report.phase == hosting.RAISED and record.state == a.STARTING):
-            self._bury(record, report.cause, report.exception)
+            failed_to_return = record.state != a.RUNNING and record.incarnation > 1
+            self._bury(record, report.cause, report.exception, dormant=record.is_kept and failed_to_return)
         else:
             due = now + self._next_backoff(record.id, now)
             self._place_again(record, due, state=a.RESTARTING, cause=report.cause, deaths=record.deaths + 1)
@@ -154,8 +163,12 @@ class Registry:
         self._due[record.id] = due
         self._update(record, incarnation=record.incarnation + 1, worker="", worker_process=None, pid=0, **changes)
 
-    def _bury(self, record: ActorRecord, cause: str, exception: bytes = b"") -> None:
+    def _bury(self, record: ActorRecord, cause: str, exception: bytes = b"", *, dormant: bool = False) -> None:
         """Record the actor as DEAD in `changed`, and drop it from the registry."""
-        self._update(record, state=a.DEAD, cause=cause, exception=exception, worker_process=None, pid=0)
+        dead = self._update(
+            record, state=a.DEAD, cause=cause, exception=exception, worker_process=None, pid=0, dormant=dormant
+        )
+        if dormant:
+            self._dormant[record.id] = dead
         for table in (self.records, self._due, self._placed_at, self._backoff_ns):
             table.pop(record.id, None)

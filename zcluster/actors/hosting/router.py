@@ -49,9 +49,11 @@ class Actors:
         records = self._files.read_all()
         self._kept = KeptActors(backend.spec.path)
         restored = self._kept.restore(records)
+        restored_ids = {record.id for record in restored}
+        records = [record for record in records if record.id not in restored_ids]
         self._registry = Registry([*records, *restored])
         self._registry.changed |= {record.id: record for record in restored}
-        self._dead = deque(record.id for record in records if record.state == a.DEAD)
+        self._dead = deque(record.id for record in records if record.state == a.DEAD and not record.dormant)
         self._watches: dict[ProcessId, ProcessWatch] = {}
         self._died: set[ProcessId] = set()
         self._sweep_at: Nanoseconds = 0
@@ -135,7 +137,7 @@ class Actors:
                 with suppress(OSError):
                     self._files.sources_path(record.id).unlink()
             del changed[record.id]
-            if record.state == a.DEAD:
+            if record.state == a.DEAD and not record.dormant:
                 self._dead.append(record.id)
         while len(self._dead) > DEAD_KEPT:
             self._files.remove(self._dead.popleft())

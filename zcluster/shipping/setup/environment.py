@@ -24,6 +24,8 @@ _variables: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
 """The variables as `os` stores them. They are compared at each submit, which `os.environ` would slow down."""
 
 _getcwd: Final = os.getcwd
+_OWN_PATH: Final = tuple(sys.path)
+"""In a runner, the import path of the cluster's Python, before any program's has replaced it."""
 
 
 class EnvironmentDescription(NamedTuple):
@@ -117,7 +119,7 @@ def enter(new: EnvironmentDescription, old: EnvironmentDescription | None) -> No
     """Give this process the environment `new`. Parts that equal those of `old`, the one entered before, are skipped."""
     if old is None or new.path != old.path:
         added_here = [] if old is None else [entry for entry in sys.path if entry not in old.path + new.path]
-        sys.path[:] = new.path + added_here
+        _enter_path(new.path + added_here)
     if old is None or new.cwd != old.cwd:
         with suppress(OSError):  # the directory is gone, which a task notices when it uses a relative path
             os.chdir(new.cwd)
@@ -132,8 +134,21 @@ def enter(new: EnvironmentDescription, old: EnvironmentDescription | None) -> No
 
 def enter_for_imports(new: EnvironmentDescription) -> None:
     """Enter only the path and the variables. Libraries read their thread limits from these when they are imported."""
-    sys.path[:] = new.path
+    _enter_path(new.path)
     _enter_variables(new.variables, dict(os.environb))
+
+
+def _enter_path(path: list[str]) -> None:
+    """Set the import path. A named actor may outlive its creator's packages, and the cluster's then stand in."""
+    sys.path[:] = path
+    packages = [entry for entry in path if isinstance(entry, str) and entry.endswith("/site-packages")]
+    if not all(map(os.path.isdir, packages)):
+        add_cluster_path()
+
+
+def add_cluster_path() -> None:
+    """Let this runner import from the cluster's environment whatever the program's path lacks."""
+    sys.path.extend([entry for entry in _OWN_PATH if entry not in sys.path])
 
 
 def _enter_variables(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:

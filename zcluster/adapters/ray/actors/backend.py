@@ -90,6 +90,9 @@ class RayActors:
         status = _status_of_living(host)
         return None if status is None else RayActor(status.identity, options.retries, host)
 
+    def find_dormant(self, name: str) -> None:
+        """Find none: Ray does not keep the arguments of a dead actor."""
+
     def warn_if_outdated(self, actor: ActorRef) -> None:
         """Do nothing: the actor's files may be on another machine."""
 
