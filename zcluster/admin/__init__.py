@@ -9,6 +9,8 @@ Each file imports only those above it:
     report       build a `status.records.Status` from the replies of the processes
     gateway      start the HTTP gateway, and wait until it serves
     operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
+    readiness    wait until a process that was just started does its work
+    unrepeatable let the work with `rerun=False` end before a restart
     inspect      read one node's files, list the router's tasks, verify that all states are equal
     redeploy     carry the record of the deployed modules through a backup
     backup       write a running cluster's acknowledged data to one file

@@ -19,8 +19,8 @@ from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
-from zcluster.admin.gateway import wait_gateway
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
+from zcluster.admin.readiness import check_restartable, wait_ready
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
@@ -166,7 +166,7 @@ class Cluster(Access):
         """
         refusals = 0
         while True:
-            names = self.resolve(selector)  # a name that is gone for good is an error here
+            names = resolve(self, selector, to_start=verb == "start")  # a name that is gone for good is an error here
             try:
                 self.control.call(verb, targets=names, **arguments)
                 return names
@@ -272,9 +272,17 @@ class Cluster(Access):
         """Stop nodes cleanly, all by default. The router and the supervisor keep running; `down` stops them too."""
         return self._call_on(selector, "stop", timeout_s=timeout, timeout=timeout + 10)
 
-    def start(self, selector: str = "all") -> list[str]:
-        """Start nodes that are down. See `Node.start`."""
-        return self._call_on(selector, "start", timeout_s=10, timeout=20)
+    def start(self, selector: str = "all", *, wait: bool = False) -> list[str]:
+        """Start nodes that are down. See `Node.start`.
+
+        Args:
+            wait: return only when they answer, and raise `Degraded` if one cannot start.
+        """
+        names = self._call_on(selector, "start", timeout_s=10, timeout=20)
+        if wait:
+            for name in names:
+                wait_ready(self, name)
+        return names
 
     def restart(
         self,
@@ -286,7 +294,8 @@ class Cluster(Access):
         """Restart nodes one at a time, waiting after each until it responds and there is a leader.
 
         "all" excludes nodes that are being removed, and "jobs" the job runners that retire. After an upgrade, "all"
-        also restarts the router, and the job runners if the task protocol has changed.
+        also restarts the router, and the job runners if the task protocol has changed. A job runner counts as
+        restarted when its jobs, services and consumers take work again.
 
         Args:
             timeout: seconds for each node's clean stop.
@@ -297,9 +306,11 @@ class Cluster(Access):
 
         Raises:
             Timeout: If a node does not come back; the remaining nodes are left running.
+            Degraded: Another process, or a deployed module, cannot start; the remaining ones are left running.
+            InvalidInput: A module's directory, Python or environment file is unusable, so it is left running.
         """
         names = []
-        selected = self.resolve(selector)
+        selected = sorted(resolve(self, selector, to_start=True), key=deployments.is_job_runner)  # they need the nodes
         changes_protocol = selector == "all" and self._has_other_task_protocol()
         self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
         is_upgrade = self.control.take_over_from_older_release(SCALES_WORKERS)
@@ -308,6 +319,7 @@ class Cluster(Access):
                 continue
             if self._is_retiring(name) and name not in selector.split(","):
                 continue
+            check_restartable(self.directory, name)
             names.append(name)
             began = monotonic()
             progress(name, None)
@@ -316,8 +328,8 @@ class Cluster(Access):
                 self.wait_restarted(name)
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
-            elif name == deployments.GATEWAY:
-                wait_gateway(self.control)
+            else:
+                wait_ready(self, name)
             progress(name, monotonic() - began)
         if selector == "all" and (is_upgrade or changes_protocol or self._is_outdated("router")):
             self.restart("router", timeout=timeout, progress=progress)
@@ -329,7 +341,7 @@ class Cluster(Access):
 
     def _is_retiring(self, name: str) -> bool:
         """Whether this is a job runner that has been replaced or undeployed, and only finishes its jobs."""
-        if not name.startswith(f"{deployments.JOBS}."):
+        if not deployments.is_job_runner(name):
             return False
         return all(deployment.name != name for deployment in deployments.read_valid(self.directory))
 

@@ -202,10 +202,10 @@ def check_hopeless(spec: ClusterSpec, status: Status, processes: list[ChildProce
         fixes = "; ".join(text(fix, command) for fix in status.fix_details)
         why = f"{'; '.join(failed)}. Fix: {fixes}. See: {command} logs"
         raise Degraded(why).because(status.summary)
-    _check_crashing(spec, processes)
+    check_crashing(spec, processes)
 
 
-def _check_crashing(spec: ClusterSpec, processes: list[ChildProcess]) -> None:
+def check_crashing(spec: ClusterSpec, processes: list[ChildProcess]) -> None:
     """Raise `Degraded`, with the end of its log, if one of the processes keeps crashing."""
     for process in processes:
         if process.quick_deaths >= GIVE_UP_DEATHS:
@@ -288,7 +288,7 @@ def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[Chang
         missing = [p for p in processes if p.name in wanted and p.pid not in registered and not p.paused]
         if not missing:
             return
-        _check_crashing(spec, missing)
+        check_crashing(spec, missing)
         if router:
             step = ChangeStep("silent", tuple(process.name for process in missing))
         else:
@@ -317,8 +317,21 @@ def _wait_version(access: Access, give_up: float) -> None:
         time.sleep(VERSION_LOOK_S)
 
 
-def resolve(access: Access, selector: str, *, chooser: random.Random | None = None) -> list[str]:
-    """Return the names that a selector matches; see `Cluster.resolve`."""
+def resolve(
+    access: Access, selector: str, *, chooser: random.Random | None = None, to_start: bool = False
+) -> list[str]:
+    """Return the names that a selector matches; see `Cluster.resolve`.
+
+    Args:
+        to_start: "jobs" also matches the deployed job runners that have no process. They come last.
+    """
+
+    def job_runners() -> list[str]:
+        names = [name for name, process in access.control.processes().items() if process.kind == JOBS]
+        if not to_start:
+            return names
+        idle = [one.name for one in access.control.status().job_runners if one.deployed and one.state != "running"]
+        return [name for name in names if name not in idle] + idle
 
     def leading() -> str:
         leader = access.leader_name()
@@ -332,7 +345,7 @@ def resolve(access: Access, selector: str, *, chooser: random.Random | None = No
         leader=leading,
         answering=access.answering,
         runs=lambda name: access.identity(name) is not None,
-        job_runners=lambda: [name for name, process in access.control.processes().items() if process.kind == JOBS],
+        job_runners=job_runners,
         choose=(chooser or random.SystemRandom()).choice,
     )
 

@@ -19,6 +19,7 @@ from zcluster.admin import directory
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import look, wait_workers
+from zcluster.admin.readiness import check_restartable, wait_ready
 from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
 from zcluster.machines.kv.limits import LIMITS_SINCE
@@ -53,8 +54,12 @@ class Change(NamedTuple):
     restarted: tuple[str, ...] = ()
 
 
-def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progress) -> Change:
+def change_setting(
+    cluster: Cluster, setting: str, value: Any, progress: Progress, on_wait: Callable[[str], None] = lambda work: None
+) -> Change:
     """Change a setting of a running or stopped cluster, and wait until it is in force.
+
+    A restart waits for running jobs and tasks with `rerun=False`, and describes each to `on_wait`.
 
     Raises:
         InvalidInput: There is no such setting, or the value is invalid.
@@ -85,7 +90,7 @@ def change_setting(cluster: Cluster, setting: str, value: Any, progress: Progres
     if setting in BY_RESTART:
         with _restarting_alone(cluster):
             _store(cluster, setting, value)
-            restarted = _restart_due(cluster, setting, progress)
+            restarted = _restart_due(cluster, setting, progress, on_wait)
             if setting in GATEWAY_SETTINGS:
                 start_gateway(cluster.control)
         return Change(previous, "restart", restarted)
@@ -179,10 +184,13 @@ def _wait_in_force(cluster: Cluster, setting: str, value: Any) -> None:
     )
 
 
-def _restart_due(cluster: Cluster, setting: str, progress: Progress) -> tuple[str, ...]:
+def _restart_due(cluster: Cluster, setting: str, progress: Progress, on_wait: Callable[[str], None]) -> tuple[str, ...]:
     """Restart the processes that have an earlier value of a setting, the leader last. Return their names."""
+    from zcluster.admin.unrepeatable import finish_unrepeatable  # `up` starts faster without the client
+
     status = look(cluster, measured=False)
-    names = [due.process for due in status.due_restarts if due.setting == setting]
+    retiring = {runner.name for runner in status.job_runners if not runner.deployed}
+    names = [due.process for due in status.due_restarts if due.setting == setting and due.process not in retiring]
     names.sort(key=lambda name: name == status.leader)
     for name in names:
         began = monotonic()
@@ -192,11 +200,16 @@ def _restart_due(cluster: Cluster, setting: str, progress: Progress) -> tuple[st
             _check_all_answer(
                 cluster, look(cluster, measured=False), f"{setting} is stored, but {name} is not restarted"
             )
-        cluster.control.call("restart", targets=[name], timeout_s=STOP_S, with_workers=False, timeout=STOP_S + 10)
+        check_restartable(cluster.directory, name)
+        if finish_unrepeatable(cluster, name, on_wait):
+            cluster.control.call("start", targets=[name])
+        else:
+            cluster.control.call("restart", targets=[name], timeout_s=STOP_S, with_workers=False, timeout=STOP_S + 10)
         if is_replica:
             cluster.wait_restarted(name)
             cluster.wait_leader(WAIT_S)
         else:
             wait_workers(cluster, monotonic() + WAIT_S, None)
+            wait_ready(cluster, name)
         progress(name, monotonic() - began)
     return tuple(names)

@@ -110,6 +110,8 @@ def set_setting(app: App, name: str, text: str) -> None:
     Limits change at once. A rolling restart affects only the processes that use the setting; if you interrupt it, run
     the command again. A change that is not possible is refused with the reason, and exits 6. A size may have a unit,
     as in: zcluster config set quota_bytes 4G
+
+    A restart waits for running jobs and tasks with rerun=False.
     """
     from zcluster.admin.settings import change_setting
 
@@ -128,7 +130,7 @@ def set_setting(app: App, name: str, text: str) -> None:
 
     app.transient(f"   changing {name} …")
     try:
-        change = change_setting(cluster, name, value, show_restart)
+        change = change_setting(cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"))
     except KeyboardInterrupt:
         app.say("interrupted; to finish the change, run the same command again")
         raise

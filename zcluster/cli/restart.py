@@ -22,7 +22,11 @@ from zcluster.cli.shared.settings import warn_of_unused
 )
 @pass_app
 def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
-    """Restart nodes one at a time, all by default (a rolling restart). The cluster stays available."""
+    """Restart nodes one at a time, all by default (a rolling restart). The cluster stays available.
+
+    You can also name a worker, router, gateway, or jobs for the deployed modules. Each must work again before the next
+    is restarted; if it cannot, the command fails with the cause.
+    """
     cluster = app.running_cluster()
     warn_of_unused(app)
 

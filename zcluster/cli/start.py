@@ -33,7 +33,7 @@ def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
     warn_of_unused(app)
     if wipe:
         _wipe(app, cluster, nodes)
-    names = cluster.start(selector)
+    names = cluster.start(selector, wait=True)
     app.say(f"running: {' '.join(names)}")
     if wipe:
         app.say(f"{names[0]} is catching up and will then vote; wait for it: {app.command} wait --for healthy")

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
+
+KEEP_STOPPED: Final = {"jobs": "jobs undeploy", "gateway": "config set gateway 0", "router": "down"}
 
 
 @verb("stop")
@@ -21,17 +25,19 @@ from zcluster.cli.shared.arguments import DURATION, nodes_argument
 )
 @pass_app
 def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
-    """Stop nodes cleanly, all by default; they stay down until `start`."""
+    """Stop nodes cleanly, all by default; they stay down until `start`. Other processes start again at once."""
     selector = ",".join(nodes) or "all"
     cluster = app.running_cluster(f"{selector} to stop")
     names = cluster.stop(selector, timeout=timeout)
-    down = [name for name in names if name in cluster.nodes]  # the others are restarted at once
-    message = f"stopped {' '.join(names)}"
+    down = [name for name in names if name in cluster.nodes]
     if down:
-        message += f"; start again: {app.command} start"
-        if len(down) != len(cluster.nodes):
-            message += f" {' '.join(down)}"
-    app.say(message)
-    if any(name.startswith("jobs.") for name in names):
-        app.say(f"the supervisor starts job runners again at once; to keep them stopped: {app.command} jobs undeploy")
+        again = "start" if len(down) == len(cluster.nodes) else f"start {' '.join(down)}"
+        app.say(f"stopped {' '.join(down)}; start again: {app.command} {again}")
+    for name in names:
+        owner = name.partition(".")[0]
+        if owner in down:
+            continue
+        message = f"{name} was stopped, but only nodes stay down: the supervisor starts it again at once"
+        remedy = f"stop {owner}" if owner in cluster.nodes else KEEP_STOPPED[owner]
+        app.say(f"{message}. To keep it stopped: {app.command} {remedy}")
     app.emit({"cluster": cluster.name, "stopped": names})

@@ -25,7 +25,7 @@ from zcluster.jobs.processes import OwnProcesses, Plan
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
-from zcluster.tasks.protocol import GRACE, REPORT_DEATH
+from zcluster.tasks.protocol import GRACE, MUST_FINISH, REPORT_DEATH
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -225,10 +225,11 @@ class Launchers:
             pool = self._pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
         except NotSupported as error:
             raise NotSupported(f"{spec.name} cannot run here: {error}") from None
+        flags = REPORT_DEATH if spec.rerun else REPORT_DEATH | MUST_FINISH
         if self._fork:
-            return partial(pool.submit_calls, partial(execute.execute, fields), flags=REPORT_DEATH)
+            return partial(pool.submit_calls, partial(execute.execute, fields), flags=flags)
         task = execute.make_task(spec.name, fields)
-        return partial(pool.submit_calls, task, flags=REPORT_DEATH)
+        return partial(pool.submit_calls, task, flags=flags)
 
     def close(self) -> None:
         """End the processes that are the job runner's own, after their clean-up."""

@@ -48,7 +48,7 @@ from zcluster.supervisor.settings import with_setting
 from zcluster.system import ports, run_files
 from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
-from zcluster.tasks.protocol import NO_RERUN
+from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN
 from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
 from zcluster.text.formatting import plural
 
@@ -731,7 +731,7 @@ def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
             worker.drained_at = now + DRAIN_NS
             continue
         flags = _running_flags(fleet, worker)
-        once = flags is not None and bool(flags & NO_RERUN)
+        once = flags is not None and bool(flags & (NO_RERUN | MUST_FINISH))
         if flags is not None:
             waits.append(ChangeStep("finishing_once" if once else "finishing_task", (worker.name,)))
         if worker.kill_at is None and not once and (flags is None or now >= worker.drained_at):

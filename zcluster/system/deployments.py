@@ -226,6 +226,10 @@ def change(
     return active
 
 
+def is_job_runner(process_name: str) -> bool:
+    return process_name.startswith(f"{JOBS}.")
+
+
 def extra_grace_s(deployments: Iterable[Deployment]) -> float:
     """Return how much longer than usual it may take to stop a job runner or a worker."""
     return max([0.0, *(deployment.grace_s - GRACE_S for deployment in deployments)])

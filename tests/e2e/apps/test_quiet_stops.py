@@ -59,18 +59,19 @@ def test_requested_stops_are_not_reported_as_crashes(tmp_path: Path, monkeypatch
             return [event["reason"] for event in deaths if event["process"] == names[module]]
 
         undeploy(cluster, ["with_thread", "with_destructor"])
-        Path("hold").touch()
         assert cluster.restart("jobs") == [names["with_slow_import"]]  # the other two are still retiring
+        Path("hold").touch()
+        cluster.stop(names["with_slow_import"])
         until(Path("held").exists)
         Path("held").unlink()
-        cluster.restart(names["with_slow_import"])
+        cluster.stop(names["with_slow_import"])
         until(Path("held").exists)
         undeploy(cluster)
         until(lambda: not cluster.status()["job_runners"])
 
         assert reasons("with_thread") == ["exit 0"]
         assert reasons("with_destructor") == ["stopped on request"]
-        assert reasons("with_slow_import")[1:] == ["stopped on request"] * 2
+        assert reasons("with_slow_import")[2:] == ["stopped on request"] * 2
         log = (cluster.directory / "logs" / "jobs.log").read_text()
         assert "no longer waits for the thread poller" in log
         assert "the exit handler has run" in log

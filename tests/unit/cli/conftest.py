@@ -245,7 +245,7 @@ class FakeCluster:
     def stop(self, selector: str, *, timeout: float) -> list[str]:
         return self._record("stop", selector, timeout)
 
-    def start(self, selector: str) -> list[str]:
+    def start(self, selector: str, *, wait: bool = False) -> list[str]:
         return self._record("start", selector)
 
     def scale(self, nodes: int | None, *, workers: int | None, timeout: float, on_steps: OnSteps) -> dict[str, Any]:

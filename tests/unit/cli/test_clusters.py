@@ -136,7 +136,8 @@ def test_second_up_restarts_nodes(run: Run, up: FakeUp) -> None:
 def test_stop_names_the_start_command(run: Run, cluster: FakeCluster) -> None:
     assert run("stop", "leader").stderr == "stopped n3; start again: zcluster start n3\n"
     assert run("stop").stderr.splitlines()[0] == "stopped n1 n2 n3; start again: zcluster start"
-    assert run("stop", "router").stderr == "stopped router\n"
+    for name, remedy in [("router", "down"), ("gateway", "config set gateway 0"), ("n2.w1", "stop n2")]:
+        assert run("stop", name).stderr.endswith(f"starts it again at once. To keep it stopped: zcluster {remedy}\n")
 
 
 def test_second_up_changes_nothing(run: Run, up: FakeUp) -> None:

@@ -1,0 +1,109 @@
+"""Commands that restart processes report success only when these work again, and fail no job with `rerun=False`."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.e2e.cli.commands import z, z_json
+from tests.polling import until
+from zcluster.admin.settings import change_setting
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 120
+SHOP = """
+import os, pathlib, time
+import zcluster
+
+DATABASE = os.environ["DATABASE"]
+if DATABASE == "crash":
+    os._exit(3)
+
+@zcluster.job(rerun=False)
+def charge():
+    pathlib.Path("begun").touch()
+    while not os.path.exists("go"):
+        time.sleep(0.02)
+    return "charged"
+
+@zcluster.service
+class Prices:
+    def __init__(self):
+        assert DATABASE != "empty", "no prices"
+
+    def database(self):
+        return DATABASE
+"""
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[zcluster.LocalCluster]:
+    """The cluster that commands choose. The current directory has the module `shop` and its environment file."""
+    monkeypatch.chdir(tmp_path)
+    Path("shop.py").write_text(SHOP)
+    Path(".env").write_text("DATABASE=old")
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster:
+        monkeypatch.setenv("ZCLUSTER_DIRECTORY", str(cluster.directory))
+        yield cluster
+
+
+def test_restart_jobs_succeeds_only_when_the_module_runs_again(cluster: zcluster.LocalCluster) -> None:
+    pid = z_json("deploy", "shop", "--env-file", ".env")["pid"]
+    Path(".env").write_text("DATABASE new")
+    assert "line 1" in z("restart", "jobs", code=2).stderr
+    assert cluster.status()["job_runners"][0]["pid"] == pid
+
+    for line, cause in [("DATABASE=empty", "no prices"), ("DATABASE=crash", "exit 3"), ("DATABSE=new", "KeyError")]:
+        Path(".env").write_text(line)
+        said = z("restart", "jobs", code=4).stderr
+        assert cause in said and "✓" not in said
+    z("start", "jobs", code=4)
+
+    Path(".env").write_text("DATABASE=new")
+    assert z_json("restart", "jobs")["restarted"] == ["jobs.1"]
+    assert z_json("apps")["apps"][0]["state"] == "running"
+    with cluster.connect() as client:
+        assert client.service("Prices").database().result(WAIT_S) == "new"
+
+
+def test_commands_report_what_became_of_other_processes(cluster: zcluster.LocalCluster) -> None:
+    z("restart", "router", "n1.w1")
+    assert cluster.status()["state"] == "healthy"
+    assert "starts it again at once" in z("stop", "router").stderr
+    until(lambda: cluster.spec.created)
+    z("stop", "n1")
+    assert "its node is down" in z("restart", "n1.w1", code=6).stderr
+    shutil.rmtree(cluster.spec.data_directory("n1"))
+    assert "n1 cannot start" in z("start", "n1", code=4).stderr
+
+
+@pytest.mark.parametrize(("setting", "value"), [("attempts_max", 5), ("worker_memory_bytes", 1 << 32)])
+def test_a_setting_waits_for_a_job_that_must_not_run_twice(
+    cluster: zcluster.LocalCluster, setting: str, value: int
+) -> None:
+    z("deploy", "shop", "--env-file", ".env")
+    with cluster.connect() as client:
+        job = client.jobs.enqueue("shop:charge")
+        until(Path("begun").exists)
+        change = change_setting(cluster, setting, value, lambda name, seconds: None, lambda work: Path("go").touch())
+        assert job.result(WAIT_S) == "charged"
+    assert "jobs.1" in change.restarted
+    assert cluster.status()["problems"] == []
+
+
+def test_a_removed_worker_waits_for_a_job_that_must_not_run_twice(cluster: zcluster.LocalCluster) -> None:
+    def release_job(step: str) -> None:
+        if "must not run twice" in step:
+            Path("go").touch()
+
+    z("deploy", "shop", "--env-file", ".env")
+    with cluster.connect() as client:
+        job = client.jobs.enqueue("shop:charge")
+        until(Path("begun").exists)
+        cluster.scale_workers(0, progress=release_job)
+        assert job.result(WAIT_S) == "charged"

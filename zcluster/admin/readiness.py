@@ -1,0 +1,147 @@
+"""Wait until a process that was just started does its work, so that a command reports success only then."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from zcluster import config
+from zcluster.admin.access import Access
+from zcluster.admin.gateway import wait_gateway
+from zcluster.admin.operations import check_crashing, look
+from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, Timeout
+from zcluster.platform.clock import monotonic
+from zcluster.status.judge import may_have_quorum
+from zcluster.status.records import Status
+from zcluster.status.replies import JobRunner
+from zcluster.system import deployments
+from zcluster.system.inputs import read_env_file
+from zcluster.text.formatting import duration_text
+
+START_S: Final = 600.0
+"""Generous, because a service may load a large model. A failure ends the wait at once."""
+POLL_S_MIN: Final = 0.02
+POLL_S_MAX: Final = 1.0
+
+
+def check_restartable(directory: Path, name: str) -> None:
+    """Refuse to stop a job runner whose next start is certain to fail. Other processes pass.
+
+    Raises:
+        InvalidInput: Its directory or its Python is gone, or its environment file is unreadable.
+    """
+    for deployment in deployments.read_valid(directory):
+        if deployment.name != name:
+            continue
+        refusal = f"{deployment.module} was not restarted"
+        for path in (deployment.directory, deployment.python):
+            if path and not os.path.exists(path):
+                raise InvalidInput(f"{refusal}: {path} no longer exists; restore it, or deploy the module again")
+        if deployment.env_file is not None:
+            try:
+                read_env_file(Path(deployment.env_file))
+            except InvalidInput as error:
+                raise InvalidInput(f"{refusal}: {error}") from None
+
+
+def wait_ready(access: Access, name: str) -> None:
+    """Wait for a replica, a worker, the router, the gateway or a job runner. One that is paused is not waited for.
+
+    Raises:
+        Degraded: It cannot start.
+        Conflict: It is a worker of a node that is down.
+        NoQuorum: It is a job runner, and can take no work without a majority.
+        Timeout: It is still starting.
+    """
+    if name == deployments.GATEWAY:
+        wait_gateway(access.control)
+    elif deployments.is_job_runner(name):
+        _wait_job_runner(access, name)
+    else:
+        for _ in _polls(access, name):
+            if _has_started(access, name):
+                return
+
+
+def _polls(access: Access, name: str) -> Iterator[None]:
+    """Yield after ever longer pauses, and raise `Timeout` after START_S."""
+    began = monotonic()
+    while (elapsed_s := monotonic() - began) < START_S:
+        yield
+        time.sleep(min(max(POLL_S_MIN, elapsed_s / 10), POLL_S_MAX))
+    command = config.command(access.directory)
+    raise Timeout(f"{name} is still starting after {duration_text(START_S)}; see: {command} status")
+
+
+def _has_started(access: Access, name: str) -> bool:
+    """Whether the wait for a replica, a worker or the router is over. The errors are those of `wait_ready`."""
+    command = config.command(access.directory)
+    processes = {process.name: process for process in access.control.status().processes}
+    process = processes.get(name)
+    if process is None or process.paused:
+        return True
+    if process.failure:
+        raise Degraded(f"{name} cannot start: {process.failure}. See: {command} status")
+    if process.pid is None:
+        check_crashing(access.spec, [process])
+    if process.kind == "replica":
+        return process.state == "down" or name in access.ask_status([name]).nodes
+    if process.state == "down":
+        raise Conflict(f"{name} does not run, because its node is down; start it: {command} start {process.node}")
+    if processes["router"].paused or processes[process.node or name].paused:
+        return True
+    router = access.ask_status(["router"]).router
+    if router is None:
+        return False
+    return process.kind == "router" or any(worker.pid == process.pid for worker in router.workers)
+
+
+def _wait_job_runner(access: Access, name: str) -> None:
+    """Wait until a job runner's present process has imported its module, and all its parts take work."""
+    command = config.command(access.directory)
+    restarts = None
+    for _ in _polls(access, name):
+        runner = next((one for one in access.control.status().job_runners if one.name == name), None)
+        if runner is None or not runner.deployed or runner.paused:
+            return
+        if restarts is None:
+            restarts = runner.restarts
+        failure = None
+        if runner.restarts != restarts or (runner.pid is None and runner.error):
+            failure = runner.error or f"its job runner has ended ({runner.exit})"
+        elif runner.state == "running":
+            is_serving = _is_serving(access.directory, name)
+            status = look(access, measured=False, complete=bool(runner.services))
+            failure = _failure_of_parts(status, runner, is_serving)
+            waiting = [one for one in status.services if one.name in runner.services and one.state == "starting"]
+            if is_serving and not failure and not waiting:
+                return
+            if not may_have_quorum(status):
+                raise NoQuorum(f"{runner.module} is imported, but waits for a quorum; see: {command} status")
+        if failure:
+            raise Degraded(
+                f"{runner.module} has failed to start: {failure}. It is tried again every few seconds; "
+                f"see: {command} logs jobs"
+            )
+
+
+def _is_serving(directory: Path, name: str) -> bool:
+    report = deployments.read_report(directory, name)
+    if report is None:
+        return False
+    reports_takeover = report.task_protocol or report.services or report.consumers  # early releases do not
+    return report.serving or not reports_takeover
+
+
+def _failure_of_parts(status: Status, runner: JobRunner, is_serving: bool) -> str | None:
+    """Return why one of a job runner's services or consumers cannot start, if that is so."""
+    for service in status.services:
+        if is_serving and service.name in runner.services and service.state == "failing":
+            return f"service {service.name}: {service.problem}"
+    for consumer in runner.consumers:
+        if consumer.problem and not is_serving:
+            return f"consumer {consumer.name}: {consumer.problem}"
+    return None
