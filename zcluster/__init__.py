@@ -12,6 +12,7 @@ Each name is imported on first use, so that `import zcluster` is fast.
 from __future__ import annotations
 
 import os
+import sys
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
@@ -189,11 +190,28 @@ _MODULES = {
 """The module of each public name. All other public names are in `zcluster.errors`."""
 
 
+_PLAIN_MODULES = ("zcluster.errors", "zcluster.task_errors", "zcluster.version")
+"""A program that only names an error or the version gets neither a snapshot nor an import hook."""
+
+
+def _keep_modules() -> None:
+    """Load no module of zcluster twice; see `zcluster.guest.modules`."""
+    from importlib import import_module
+
+    import_module("zcluster.release.moved").install()
+
+
 def _keep_release() -> None:
     """Let no later installation change what this process imports; see `zcluster.release`."""
     from importlib import import_module
 
+    _keep_modules()
     import_module("zcluster.release.keeping").keep()
+
+
+def _was_removed(module_name: str) -> bool:
+    """Return whether a module directly below this package was loaded, and `sys.modules` has lost it."""
+    return module_name.rpartition(".")[2] in globals() and module_name not in sys.modules
 
 
 def _import_on_use(
@@ -213,7 +231,7 @@ def _import_on_use(
             raise AttributeError(f"module {owner!r} has no attribute {name!r}")
         from importlib import import_module
 
-        if name != "__version__":
+        if modules[name] not in _PLAIN_MODULES or any(map(_was_removed, _PLAIN_MODULES)):
             _keep_release()
         if check is not None:
             check()

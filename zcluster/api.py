@@ -23,6 +23,7 @@ from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, ClusterSpec, find_directory
 from zcluster.errors import Closed, InvalidInput
+from zcluster.guest import modules
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
@@ -789,6 +790,7 @@ def connect(
         InvalidInput: The name is not valid.
         LimitReached: This process has no file descriptors left.
     """
+    modules.restore()
     with ExitStack() as on_failure:
         systems = _open_systems(name, kv, streams, on_failure)
         on_failure.pop_all()

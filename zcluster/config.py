@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import codecs
 import hashlib
-import os
 import re
 import shlex
 import stat
@@ -36,6 +35,7 @@ import msgspec
 from zcluster import platform
 from zcluster.base.permissions import GROUP_WRITES, owner_of, set_access, share, user_name
 from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning, PathTooLong
+from zcluster.guest.unfaked import open, os, read_bytes
 from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
@@ -636,7 +636,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
     """
     path = Path(directory) / "cluster.json"
     try:
-        raw = path.read_bytes()
+        raw = read_bytes(path)
     except (FileNotFoundError, NotADirectoryError):
         place = Path(directory).absolute()
         advice = (

@@ -36,11 +36,12 @@ def library(tmp_path: Path) -> Path:
     """A directory with the few modules that keeping a release needs, and `zcluster.sample`."""
     source = Path(zcluster.__file__).parent
     package = tmp_path / "zcluster"
-    for name in ("release", "platform"):
+    for name in ("guest", "release", "platform"):
         shutil.copytree(source / name, package / name)
     for name in ("__init__.py", "errors.py"):
         shutil.copy(source / name, package)
     (package / "sample.py").write_text("RELEASE = 'kept'")
+    (package / "api.py").write_text("class Client: ...")
     return tmp_path
 
 
@@ -62,17 +63,19 @@ def output_of(library: Path, code: str) -> str:
     ],
 )
 def test_a_program_keeps_its_release_from_the_first_name_that_it_uses(library: Path, change: str) -> None:
-    code = f"zcluster.Error\n{change}\nimport zcluster.sample\nprint(zcluster.sample.RELEASE)\nchild_release()"
+    code = f"zcluster.Client\n{change}\nimport zcluster.sample\nprint(zcluster.sample.RELEASE)\nchild_release()"
     assert output_of(library, code).split() == ["kept", "kept"]
 
 
 def test_a_module_of_the_next_release_alone_is_not_found(library: Path) -> None:
-    code = "zcluster.Error\ninstall_next_release()\ntry: import zcluster.added\nexcept ImportError as e: print(e.name)"
+    code = "zcluster.Client\ninstall_next_release()\ntry: import zcluster.added\nexcept ImportError as e: print(e.name)"
     assert output_of(library, code) == "zcluster.added"
 
 
 def test_a_program_can_ask_for_a_module_that_no_release_has(library: Path) -> None:
-    assert output_of(library, "zcluster.Error\nimport importlib.util as u\nprint(u.find_spec('zcluster.no'))") == "None"
+    assert (
+        output_of(library, "zcluster.Client\nimport importlib.util as u\nprint(u.find_spec('zcluster.no'))") == "None"
+    )
 
 
 def test_a_child_gets_the_release_after_all_descriptors_were_closed(library: Path) -> None:
@@ -90,7 +93,7 @@ child_release()
 def test_without_room_for_the_snapshot_a_child_starts_only_while_the_files_are_unchanged(library: Path) -> None:
     code = """
 import resource
-zcluster.Error
+zcluster.Client
 resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
 sys.dont_write_bytecode, os.environ["PYTHONDONTWRITEBYTECODE"] = True, "1"
 child_release()

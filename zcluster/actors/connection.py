@@ -22,7 +22,6 @@ Neither side ever blocks in a write, so two full socket buffers cannot deadlock.
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import weakref
@@ -38,6 +37,7 @@ from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
+from zcluster.guest.unfaked import os
 from zcluster.platform import peers
 from zcluster.transport import liveness
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import atexit
 import itertools
-import os
 import sys
 import threading
 from collections import OrderedDict
@@ -46,6 +45,7 @@ from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.shield import shielded, start_thread
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
+from zcluster.guest.unfaked import os
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file

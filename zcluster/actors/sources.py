@@ -10,13 +10,13 @@ import ast
 import sys
 import warnings
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import RUNNING, ActorRecord
+from zcluster.guest.unfaked import read_bytes
 from zcluster.system.run_files import write_file
 
 
@@ -38,7 +38,7 @@ def store(files: ActorFiles, actor_id: str, cls: type) -> None:
         record = files.read(actor_id)
         if record is not None and record.name:
             paths = [(base, _path_of(base.__module__)) for base in cls.__mro__]
-            found = [Source(base.__module__, base.__qualname__, p, Path(p).read_bytes()) for base, p in paths if p]
+            found = [Source(base.__module__, base.__qualname__, p, read_bytes(p)) for base, p in paths if p]
             write_file(files.sources_path(actor_id), msgspec.msgpack.encode(found))
 
 
@@ -51,13 +51,13 @@ def _path_of(module: str) -> str:
 def warn_if_changed(files: ActorFiles, record: ActorRecord) -> None:
     """Warn if the actor's class differs from this program's module, or else from the file that it was loaded from."""
     try:
-        sources = _decode(files.sources_path(record.id).read_bytes()) if record.state == RUNNING else []
+        sources = _decode(read_bytes(files.sources_path(record.id))) if record.state == RUNNING else []
     except (OSError, msgspec.DecodeError):
         return
     for source in sources:
         path = _path_of(source.module) or source.path
         with suppress(OSError, SyntaxError, ValueError):  # it cannot be compared
-            text = Path(path).read_bytes()
+            text = read_bytes(path)
             if text != source.text and _statements(text, source.qualname) != _statements(source.text, source.qualname):
                 warnings.warn(
                     f"{record.label} runs another version of the class {source.qualname} than the one in {path}. End "

@@ -36,7 +36,7 @@ from zcluster.system.ask import Connections, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
 from zcluster.text.formatting import duration_text
-from zcluster.transport.sockets import Security, make_socket, open_context
+from zcluster.transport.sockets import Security, SocketPoller, make_socket, open_context
 
 ANSWER_S: Final = 2.0
 """The time limit for a status reply. A live process may be silent while it starts, or waits for a CPU or its disk."""
@@ -100,6 +100,7 @@ class Control:
             NotRunning: If no process runs.
         """
         fence.check(self.directory)
+        system.require_real_files()
         guests.require_owner(self.directory, _MANAGE)
         give_up = monotonic() + START_TIMEOUT_S
         while True:
@@ -197,6 +198,7 @@ class Control:
     def _prepare_stopped(self, settings_given: Mapping[str, Any], then: Callable[[], bool]) -> bool:
         """Prepare a start, and return the result of `then`, which runs under the lock. False: it is running."""
         fence.check(self.directory)
+        system.require_real_files()
         guests.require_owner(self.directory, "start it")
         held: list[int] = []
         try:
@@ -374,7 +376,7 @@ class Control:
         endpoint = spec.endpoint("supervisor", config.CONTROL)
         socket = make_socket(context, zmq.DEALER, connect=endpoint, security=Security.load(spec))
         try:
-            poller = zmq.Poller()
+            poller = SocketPoller()
             if supervisor is not None:
                 poller.register(supervisor.pidfd, zmq.POLLIN)
             poller.register(socket, zmq.POLLOUT)

@@ -36,12 +36,13 @@ from zcluster.config import (
     make_settings,
     socket_directory,
 )
-from zcluster.errors import Conflict, Error, NotRunning
+from zcluster.errors import Conflict, Error, NotRunning, NotSupported
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.cleanup import force_cleanup
 from zcluster.system.control import collect_supervisors
 
+RETRY_MS: Final = 200
 READY_S: Final = 60.0
 STOP_S: Final = 5.0
 """Time for a clean stop of a cluster whose data is kept. SIGKILL follows, which loses no acknowledged write either."""
@@ -179,8 +180,9 @@ class LocalCluster(Cluster):
         self._close(STOP_S)
 
     def _close(self, timeout: float) -> None:
-        if os.getpid() != self._creator_pid or self._closed:
+        if self._closed or os.getpid() != self._creator_pid:
             return
+        system.require_real_files()
         with self._closing:
             if self._closed:
                 return
@@ -300,15 +302,19 @@ class _Guardian:
     def _watch(self) -> None:
         """Wait for each supervisor's exit and start the next, until `stop` is called or the cluster has stopped."""
         while True:
+            poller = select.poll()
+            poller.register(self._read_end, select.POLLIN)
             supervisor = self._control.supervisor()
             if supervisor is None:
                 try:
                     supervisor = self._control.ensure(owner=self._owner)
+                except NotSupported:  # until a test has stopped faking the files
+                    if poller.poll(RETRY_MS):
+                        return
+                    continue
                 except (Error, OSError):  # this process or a command has stopped the cluster
                     return
-            poller = select.poll()
             poller.register(supervisor.pidfd, select.POLLIN)
-            poller.register(self._read_end, select.POLLIN)
             ready = [descriptor for descriptor, _ in poller.poll()]
             supervisor.close()
             if self._read_end in ready:

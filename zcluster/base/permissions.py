@@ -11,13 +11,13 @@ Without a group, every directory has mode 0700. With one, the set-group-id bit g
 
 from __future__ import annotations
 
-import os
 import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from zcluster.errors import InvalidInput
+from zcluster.guest.unfaked import os
 
 PRIVATE: Final = 0o700
 GROUP_READS: Final = 0o2750

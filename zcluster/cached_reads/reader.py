@@ -6,7 +6,6 @@ but would kill the program with SIGBUS if the file were cut short.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -17,6 +16,7 @@ from zcluster.cached_reads import table_file
 from zcluster.cached_reads.copies import REVISION_READ, Copies, Copy, ReadOp
 from zcluster.cached_reads.table import TABLE_BYTES
 from zcluster.cached_reads.table_file import CONFIRM_EVERY_NS, TRAILER_BYTES
+from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 

@@ -7,13 +7,13 @@ The file is never synced, and `down` removes it. Its owner writes it, and the cl
 
 from __future__ import annotations
 
-import os
 import stat
 from typing import Final
 
 from zcluster import platform
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.cached_reads.table import TABLE_BYTES
+from zcluster.guest.unfaked import os
 
 TRAILER_BYTES: Final = 64
 FILE_BYTES: Final = TABLE_BYTES + TRAILER_BYTES

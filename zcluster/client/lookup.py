@@ -5,7 +5,6 @@ The cluster does not send addresses to its clients: the description is in a dire
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from typing import Final
 
@@ -13,6 +12,7 @@ from zcluster.base.types import Nanoseconds, ReplicaId
 from zcluster.client.session import ClientSession, Nodes
 from zcluster.config import CLIENT, ClusterSpec, command, load_spec
 from zcluster.errors import Error, NotRunning
+from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system.node_failures import why_nodes_failed
 from zcluster.transport.limits import prepare_client
@@ -134,7 +134,7 @@ def why_silent(spec: ClusterSpec) -> str:
     if fresh.cluster_id == spec.cluster_id and spec.place and fresh.place != spec.place:
         # Following it would be wrong in silence: its data may be older than what this program has seen under this id.
         return f"The directory of cluster {spec.name!r} was replaced with a copy; restart this program"
-    if any((spec.path / "run" / f"{node.name}.json").exists() for node in fresh.nodes):  # `down` removes them
+    if any(os.path.exists(spec.path / "run" / f"{node.name}.json") for node in fresh.nodes):  # `down` removes them
         return ""
     return why_nodes_failed(spec) or f"Cluster {spec.name!r} is stopped; start it: {command(spec.path)} up"
 

@@ -46,7 +46,7 @@ class LoopConnection(Connection):
         self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
         self._timeout_ns = timeout_ns(self._timeout)
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_set_at = 0.0  # by the loop's clock
+        self._timer_set_at = 0.0  # by the loop's clock, if that was ahead of the real one
         self._timer_at: Nanoseconds = NEVER
         self.sockets = SocketSet(self, self._lookup.security, probe=True)
         self._open(self.sockets)
@@ -190,13 +190,14 @@ class LoopConnection(Connection):
         if self.sockets.unread:
             self._receive_soon()
         due = self.session.next_deadline()
-        if now > self._timer_at and self.loop.time() < self._timer_set_at:
+        if self._timer_set_at and self.loop.time() < self._timer_set_at:
             self._timer_at = NEVER  # the loop's clock went back, as at the end of a freeze, so the timer will not ring
         if due < self._timer_at:  # one timer, moved only when it would ring too late
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = due
-            self._timer_set_at = self.loop.time()
+            loop_time = self.loop.time()
+            self._timer_set_at = loop_time if loop_time > now / 1e9 + 1 else 0.0
             self._timer = self.loop.call_later(max(0, due - now) / 1e9, self._on_timer)
 
     def _deliver_results(self) -> None:

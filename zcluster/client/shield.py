@@ -33,6 +33,7 @@ from types import FrameType
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
 
 from zcluster.errors import Conflict
+from zcluster.guest import modules
 from zcluster.platform.clock import monotonic
 
 P = ParamSpec("P")
@@ -43,6 +44,7 @@ SignalHandler = Callable[[int, FrameType | None], Any]
 IMPATIENT_S: Final = 1.0
 """A second Ctrl-C is not deferred if the first has waited this long, as behind a `__reduce__` that never returns."""
 
+_loaded_modules: Final = sys.modules
 _set_handler: Final = _signal.signal
 _get_handler: Final = _signal.getsignal
 
@@ -98,6 +100,8 @@ def shielded(function: F) -> F:
         if not _is_installed:
             _install()
         try:
+            if modules.newest not in _loaded_modules:
+                modules.restore()
             return function(*shielded_args, **kwargs)
         finally:
             del shielded_args  # this ends the shield; see `_place_of`

@@ -102,6 +102,10 @@ _CHECKS: Final[dict[str, Any]] = {
 }
 
 
+SETBACK_MAX: Final = 10**9
+"""A clock that goes back by more nanoseconds has been corrected, or a test has stopped faking it. `Clock` follows."""
+
+
 class Clock:
     """The time of day in nanoseconds, made to rise with every reading, so that one process's jobs keep their order."""
 
@@ -118,7 +122,9 @@ class Clock:
     def read(self) -> int:
         with self._lock:
             now = time.time_ns()
-            self._last = now = now if now > self._last else self._last + 1
+            if 0 <= self._last - now < SETBACK_MAX:
+                now = self._last + 1
+            self._last = now
         return now
 
 

@@ -23,7 +23,10 @@ import os
 import sys
 from typing import TYPE_CHECKING, Final
 
+from zcluster import _keep_modules
 from zcluster.platform.common import *  # noqa: F403
+
+_keep_modules()  # every client loads this package, through whichever name the program has imported
 
 VARIABLE: Final = "ZCLUSTER_PLATFORM"
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import math
-import os
 import select
 import signal
 import sys
@@ -17,6 +15,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.guest.unfaked import fcntl, open, os
 from zcluster.platform.clock import monotonic
 
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
+
+from zcluster.guest.unfaked import open, os
 
 _SPAWN_FLAGS: Final = 0x04 | 0x08 | (0x400 if sys.platform == "darwin" else 0x80)  # SETSIGDEF, SETSIGMASK, SETSID
 _OPAQUE_WORDS: Final = 128

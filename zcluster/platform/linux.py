@@ -7,9 +7,7 @@ and constants, so those have a fallback or are given as numbers here.
 from __future__ import annotations
 
 import errno
-import fcntl
 import functools
-import os
 import select
 import signal
 import sys
@@ -19,6 +17,7 @@ from contextlib import suppress
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
+from zcluster.guest.unfaked import fcntl, open, os
 from zcluster.platform import common
 from zcluster.platform.common import Life, Poller, Stat, Thread
 

@@ -7,9 +7,7 @@ Linux 6.7 and later can write-protect pages and lift the protection at the first
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import functools
-import os
 import struct
 import threading
 import weakref
@@ -17,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zcluster import platform
+from zcluster.guest.unfaked import fcntl, os
 
 _USERFAULTFD: Final = {"x86_64": 323, "aarch64": 282}
 _USER_MODE_ONLY: Final = 1  # needs no privilege

@@ -7,13 +7,13 @@ way, and `connect` tries both.
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from contextlib import ExitStack
 from struct import Struct
 from typing import Final
 
+from zcluster.guest.unfaked import os
 from zcluster.platform import PORTABLE, SOCK_SEQPACKET
 
 _CREDENTIALS: Final = Struct("3i")  # pid, uid, gid

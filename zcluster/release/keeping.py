@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import sys
 
+from zcluster.guest.unfaked import os
 from zcluster.release.importer import Snapshot, pack
 
 _DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))

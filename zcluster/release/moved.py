@@ -15,6 +15,8 @@ import sys
 from importlib.machinery import ModuleSpec
 from types import FunctionType, ModuleType
 
+from zcluster.guest import fakes, modules
+
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` takes longer than this module
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,8 +35,12 @@ _FORMER_NAMES = {current: former for former, current in MOVES.items()}
 
 def install() -> None:
     """Make the former names importable. Each package that a module has left calls this in its `__init__`."""
-    if _FINDER not in sys.meta_path:
-        sys.meta_path.insert(0, _FINDER)  # any other finder would load a second copy from the moved package's path
+    if _FINDER in sys.meta_path:
+        return
+    position = 0  # any other finder would load a second copy from the moved package's path
+    if fakes.is_of_pyfakefs(sys.meta_path[0]):
+        position = 1  # at its end, pyfakefs removes the first entry, whichever that is
+    sys.meta_path.insert(position, _FINDER)
 
 
 def keep_pickled_names(module_name: str) -> None:
@@ -72,12 +78,14 @@ def _translate(name: str, table: dict[str, str]) -> str | None:
 
 
 class _Finder:
-    """The entry of `sys.meta_path` that answers for former names."""
+    """The entry of `sys.meta_path` that answers for former names, and for the modules that `guest.modules` keeps."""
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         current_name = _translate(name, MOVES)
         if current_name is None:
-            return None
+            return modules.find_spec(name, path, target)
         return ModuleSpec(name, _AliasLoader(current_name))  # type: ignore[arg-type]  # no ABC: slow import
 
 

@@ -15,11 +15,11 @@ The file lies beside the actor's socket file, and the router removes both. A cal
 from __future__ import annotations
 
 import mmap
-import os
 import sys
 from typing import Final
 
 from zcluster.base.permissions import share
+from zcluster.guest.unfaked import open, os
 from zcluster.tasks.protocol import LOST
 
 HANDED_BACK: Final = LOST

@@ -18,7 +18,7 @@ from zcluster.errors import NotRunning
 from zcluster.platform.clock import monotonic
 from zcluster.system import fence
 from zcluster.system.process import poll_ms
-from zcluster.transport.sockets import Security, make_socket, open_context
+from zcluster.transport.sockets import Security, SocketPoller, make_socket, open_context
 
 HELLO_AGAIN_S: Final = 0.2
 """A replica that was restarted meanwhile does not know us: greet again after this long."""
@@ -76,7 +76,7 @@ class Connections:
         self._hello = [wire.pack_head(wire.HELLO, GREETING), wire.encode([wire.PROTOCOL, spec.cluster_id])]
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
         self._greeted: dict[str, float] = {}
-        self._poller = zmq.Poller()
+        self._poller = SocketPoller()
         names = list(nodes)
         if router:
             names.append(ROUTER)
@@ -218,7 +218,7 @@ def ask(
     """
     answers: dict[str, Reply] = {}
     context = open_context()
-    poller = zmq.Poller()
+    poller = SocketPoller()
     names_of: dict[zmq.Socket[bytes], str] = {}
     try:
         for name in names:

@@ -6,13 +6,13 @@ them, nor write the cluster's files, because the owner could not open them after
 
 from __future__ import annotations
 
-import os
 import shlex
 from pathlib import Path
 
 from zcluster import config
 from zcluster.base.permissions import owner_of, user_name
 from zcluster.errors import NoPermission
+from zcluster.guest.unfaked import os
 from zcluster.system import run_files
 from zcluster.system.process import living
 from zcluster.transport.marks import is_foreign

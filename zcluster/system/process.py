@@ -10,7 +10,6 @@ Threads: functions are safe from any; a `Process` belongs to its creator.
 
 from __future__ import annotations
 
-import os
 import signal
 import site
 import sys
@@ -23,7 +22,9 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
-from zcluster.errors import Error, InvalidInput
+from zcluster.errors import Error, InvalidInput, NotSupported
+from zcluster.guest import fakes, modules
+from zcluster.guest.unfaked import os
 from zcluster.platform import Stat
 from zcluster.platform.clock import monotonic
 from zcluster.release.starting import same_release
@@ -39,10 +40,21 @@ SETTLE_S: Final = 3.0
 """The time limit for normally instant process operations, on a machine whose CPU or disk is saturated."""
 
 
+def require_real_files() -> None:
+    """Raise NotSupported under pyfakefs, where no process can be started and no cluster's files can be changed."""
+    modules.restore()
+    if fakes.are_files_faked():
+        raise NotSupported(
+            "a cluster cannot be started, changed or stopped while pyfakefs fakes the file system. Do that outside the "
+            "test, or between fs.pause() and fs.resume(). Clients work under pyfakefs"
+        )
+
+
 def require_platform() -> None:
     """Raise an `Error` with a one-line message if zcluster cannot run on this platform."""
     if sys.platform not in ("linux", "darwin"):
         raise Error(f"zcluster runs on Linux and macOS; this is {sys.platform}. Use a container, a VM or WSL2")
+    require_real_files()
     if (mode := os.environ.get(platform.VARIABLE, "")) not in ("", "portable"):
         raise InvalidInput(f"{platform.VARIABLE} is {mode!r}; set it to portable, or unset it")
     with suppress(OSError):  # a lack of descriptors is explained by `transport.limits`

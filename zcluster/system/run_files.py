@@ -17,6 +17,7 @@ import msgspec
 from zcluster import config, platform
 from zcluster.base.permissions import share
 from zcluster.errors import Conflict, InvalidInput, StorageError
+from zcluster.guest.unfaked import read_bytes
 from zcluster.storage.disk import is_full
 from zcluster.system.process import Identity, runs_elsewhere
 from zcluster.transport import marks
@@ -66,7 +67,7 @@ def read_run_file(directory: Path, name: str) -> Identity | None:
     a signal would reach the wrong cluster.
     """
     try:
-        identity = msgspec.json.decode((directory / "run" / f"{name}.json").read_bytes(), type=Identity)
+        identity = msgspec.json.decode(read_bytes(directory / "run" / f"{name}.json"), type=Identity)
     except (OSError, msgspec.MsgspecError):
         return None
     if marks.is_foreign(identity.namespace) or identity.user not in (-1, os.geteuid()):

@@ -30,7 +30,6 @@ from __future__ import annotations
 
 import itertools
 import mmap
-import os
 import stat
 import weakref
 from collections.abc import Callable, Container, Sequence
@@ -42,6 +41,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.config import shared_directories
+from zcluster.guest.unfaked import os
 from zcluster.tasks.protocol import REFERENCE, SHARED_FILES
 from zcluster.transport.liveness import start_ticks
 

@@ -17,7 +17,6 @@ a forked child may drop an object that its parent still uses. `remove_abandoned`
 from __future__ import annotations
 
 import errno
-import os
 import re
 import time
 from _socket import SO_SNDBUF, SOL_SOCKET  # `socket` is slow to import
@@ -29,6 +28,7 @@ from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.permissions import share
 from zcluster.base.types import MS, Nanoseconds
+from zcluster.guest.unfaked import os
 from zcluster.platform.clock import monotonic_ns
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10

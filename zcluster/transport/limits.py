@@ -13,7 +13,6 @@ Threads: functions are safe from any; an `Admission` belongs to one.
 from __future__ import annotations
 
 import errno
-import os
 import threading
 import time
 from collections.abc import Collection, Iterable
@@ -25,6 +24,7 @@ from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.config import command
 from zcluster.errors import LimitReached
+from zcluster.guest.unfaked import os, read_bytes
 from zcluster.transport import marks
 from zcluster.transport.liveness import start_ticks
 
@@ -121,7 +121,7 @@ def check_admission(directory: Path, processes: Iterable[str]) -> None:
     """
     for process in processes:
         try:
-            pid, ticks, limit = map(int, _note(directory, process).read_text().split())
+            pid, ticks, limit = map(int, read_bytes(_note(directory, process)).split())
         except (OSError, ValueError):
             continue
         if start_ticks(pid) == ticks or marks.is_held_anywhere(directory, pid, ticks):  # else it was killed

@@ -6,7 +6,6 @@ descriptor is opened first and the start time read after that, so it is known to
 
 from __future__ import annotations
 
-import os
 import select
 import sys
 import threading
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from zcluster import platform
+from zcluster.guest.unfaked import os
 
 forks = 0
 """How many forks lie between this process and the one that imported this module: a cheap way to notice one."""

@@ -9,7 +9,6 @@ it. A process also loses it by closing any descriptor of the file, so it never o
 
 from __future__ import annotations
 
-import os
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +16,7 @@ from typing import Final
 
 from zcluster import platform
 from zcluster.base.permissions import share
+from zcluster.guest.unfaked import os
 from zcluster.platform import Life
 from zcluster.transport.liveness import ProcessWatch, start_ticks
 

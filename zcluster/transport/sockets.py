@@ -11,6 +11,8 @@ receive. `Inbox` keeps track of that.
 
 from __future__ import annotations
 
+import select
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -22,6 +24,7 @@ from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, LimitReached
+from zcluster.guest.unfaked import read_bytes
 from zcluster.transport.limits import check_context
 
 if TYPE_CHECKING:
@@ -50,6 +53,25 @@ def open_context(sockets_max: int = 0) -> zmq.Context[zmq.Socket[bytes]]:
     return context
 
 
+class SocketPoller(zmq.Poller):
+    """A poller that also works while a test has frozen the time after 2038, which overflows an integer in pyzmq."""
+
+    def poll(self, timeout: int | None = None) -> list[tuple[Any, int]]:
+        """Like the base's. Under such a freeze it may return nothing before the timeout."""
+        try:
+            return super().poll(timeout)
+        except OverflowError:
+            time.sleep(0.001)
+        descriptors = select.poll()
+        ready = []
+        for watched, wanted in self.sockets:
+            if isinstance(watched, int):
+                descriptors.register(watched, select.POLLIN)
+            elif events := watched.get(zmq.EVENTS) & wanted:
+                ready.append((watched, events))
+        return ready + [(descriptor, zmq.POLLIN) for descriptor, _ in descriptors.poll(0)]
+
+
 class Security:
     """CURVE keys of a cluster (tcp); for ipc the 0700 directory is the guard and there are none."""
 
@@ -68,7 +90,7 @@ class Security:
             return None
         path = Path(spec.directory) / "keys" / "cluster.key"
         try:
-            public, secret = path.read_bytes().split()
+            public, secret = read_bytes(path).split()
             if zmq.curve_public(secret) != public:
                 raise ValueError
         except (OSError, ValueError, zmq.ZMQError):

@@ -50,7 +50,7 @@ def test_supervisor_dies_before_request(tmp_path: Path, monkeypatch: pytest.Monk
     socket, pidfd = Late(), 7
     ready = [[(socket, zmq.POLLOUT)], [(pidfd, zmq.POLLIN)]]
     poller = SimpleNamespace(register=lambda *_: None, poll=lambda _: ready.pop(0))
-    monkeypatch.setattr(zmq, "Poller", lambda: poller)
+    monkeypatch.setattr(access, "SocketPoller", lambda: poller)
     monkeypatch.setattr(access, "make_socket", lambda *_, **__: socket)
     monkeypatch.setattr(access, "Security", SimpleNamespace(load=lambda _: None))
     spec: Any = SimpleNamespace(endpoint=lambda *_: "")

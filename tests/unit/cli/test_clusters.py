@@ -412,8 +412,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
         raise PermissionError(13, "Permission denied", str(path))
 
     make_existing(home)
-    read = Path.read_bytes  # pytest imports modules with it
-    monkeypatch.setattr(Path, "read_bytes", lambda path: refuse(path) if home in path.parents else read(path))
+    monkeypatch.setattr("zcluster.config.read_bytes", refuse)
     done = run("status")
     assert done.exit_code == 2, done.stderr
     assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it belongs to")

@@ -11,7 +11,6 @@ actors. All files go when the cluster stops, but see `kept`. Like all run files,
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Container
 from contextlib import suppress
@@ -22,6 +21,7 @@ import msgspec
 
 from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.permissions import share
+from zcluster.guest.unfaked import os, read_bytes, write_bytes
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
 UNCLAIMED_S: Final = 600.0
@@ -55,7 +55,7 @@ def make_directory(path: Path) -> None:
         OSError: The directory cannot be created.
     """
     with suppress(FileExistsError):
-        path.mkdir(mode=0o700)
+        os.mkdir(path, 0o700)
         share(path)
 
 
@@ -88,7 +88,7 @@ class ActorFiles:
             OSError: The record exists, but cannot be read.
         """
         try:
-            return _decode_record((self.directory / f"{actor_id}.json").read_bytes())
+            return _decode_record(read_bytes(self.directory / f"{actor_id}.json"))
         except (FileNotFoundError, msgspec.DecodeError):  # a loss of power may leave an empty file
             return None
 
@@ -146,7 +146,7 @@ class ActorFiles:
         """
         make_directory(self.directory)
         try:
-            self.recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))
+            write_bytes(self.recipe_path(actor_id), msgspec.msgpack.encode(recipe))
             share(self.recipe_path(actor_id))
         except BaseException:
             self.remove_recipe(actor_id)
@@ -154,7 +154,7 @@ class ActorFiles:
 
     def remove_recipe(self, actor_id: str) -> None:
         with suppress(OSError):
-            self.recipe_path(actor_id).unlink()
+            os.unlink(self.recipe_path(actor_id))
 
     def remove_unclaimed_recipes(self, known: Container[str]) -> None:
         """Remove the recipes older than UNCLAIMED_S whose actors are not among the `known` ids."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 import _thread
 import errno
 import itertools
-import os
 import select
 import signal
 import sys
@@ -24,6 +23,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from zcluster.guest.unfaked import open, os
 from zcluster.platform import common
 from zcluster.platform.clock import monotonic
 from zcluster.platform.common import Life, Thread

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import errno
-import fcntl
-import os
 import struct
 import sys
 from contextlib import suppress
 from typing import Final
 
+from zcluster.guest.unfaked import fcntl, open, os
 from zcluster.platform.common import MARK_FILES
 
 DESCRIPTORS: Final = "/dev/fd"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import select
 import sys
 import weakref
@@ -10,6 +9,7 @@ from _socket import AF_UNIX, SO_RCVBUF, SO_SNDBUF, SOCK_DGRAM, SOL_SOCKET, socke
 from contextlib import suppress
 from typing import Final
 
+from zcluster.guest.unfaked import os
 from zcluster.platform import common
 from zcluster.platform.clock import monotonic
 from zcluster.platform.common import Poller

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import errno
 import functools
-import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.errors import NotSupported
+from zcluster.guest.unfaked import os
 from zcluster.platform import common
 from zcluster.platform.common import TICKS_PER_SECOND, Life, Stat
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 import array
 import atexit
 import errno
-import os
 import select
 import socket
 import stat
@@ -21,6 +20,7 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
 
+from zcluster.guest.unfaked import open, os
 from zcluster.platform import common
 from zcluster.platform.common import Life
 from zcluster.platform.portable.files import memory_file

@@ -5,7 +5,6 @@ A worker keeps the data in a file in memory. Each call maps that file copy-on-wr
 
 from __future__ import annotations
 
-import os
 import pickle
 import weakref
 from collections.abc import Callable
@@ -13,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from zcluster import platform
+from zcluster.guest.unfaked import os
 from zcluster.shipping.pickling import arrays
 from zcluster.tasks.shared_files import private_copy, write_parts
 

@@ -1,0 +1,72 @@
+"""What pyfakefs has replaced.
+
+While it is active, `sys.modules` and the globals of all modules hold fakes in place of `os`, `Path` and others. At its
+end it restores the modules that were loaded before, and removes the later ones from `sys.modules` with their fakes.
+
+zcluster never pauses pyfakefs. That would affect all threads, so a test could change real files.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from types import MethodType, ModuleType
+
+_FAKED_MODULES = {
+    "FakeFcntlModule": "fcntl",
+    "FakeIoModule": "io",
+    "FakeIoModule2": "_io",
+    "FakeOsModule": "os",
+    "FakePathlibModule": "pathlib",
+    "FakeShutilModule": "shutil",
+}
+"""The module for which each class of pyfakefs stands."""
+
+
+def is_of_pyfakefs(value: object) -> bool:
+    return str(type(value).__module__).startswith("pyfakefs.")
+
+
+def current() -> object | None:
+    """Return the fake file system that is in use, if there is one."""
+    return getattr(getattr(open, "__self__", None), "filesystem", None)
+
+
+def are_files_faked() -> bool:
+    return current() is not None
+
+
+def import_real(name: str) -> ModuleType:
+    """Import a module, and return the real one even if pyfakefs has replaced it."""
+    for finder in sys.meta_path:
+        if is_of_pyfakefs(finder):
+            real_modules: dict[str, ModuleType] = getattr(finder, "sysmodules", {})
+            if name in real_modules:
+                return real_modules[name]
+    return import_module(name)
+
+
+def replace_old_fakes(module: ModuleType) -> None:
+    """Replace the fakes among a module's globals by what an import gives now: real objects, or a later test's fakes."""
+    namespace = vars(module)
+    for name, value in list(namespace.items()):
+        if is_of_pyfakefs(value):
+            namespace[name] = _successor_of(value)
+        elif issubclass(type(value), type) and getattr(value, "__module__", "") == "pyfakefs.fake_pathlib":
+            namespace[name] = getattr(import_module("pathlib"), value.__name__.removeprefix("Fake"), value)
+        elif type(value) is MethodType and is_of_pyfakefs(value.__self__):
+            namespace[name] = getattr(_successor_of(value.__self__), value.__name__)
+
+
+def _successor_of(fake: object) -> object:
+    pathlib = import_module("pathlib")
+    kind = type(fake).__name__
+    if kind in _FAKED_MODULES:
+        return import_module(_FAKED_MODULES[kind])
+    if kind == "FakePathModule":
+        return import_module("os").path
+    if kind == "FakePathlibPathModule":
+        return pathlib.Path
+    if kind == "PosixPath":
+        return pathlib.Path(str(fake))
+    return fake

@@ -1,0 +1,33 @@
+"""What happens when a program closes its last client or executor.
+
+Each part of zcluster that holds something for the whole process registers a function that gives it up. Handles of
+actors and services work without a client, and another thread may connect at any moment. So such a function leaves alone
+what is in use, and its part starts again by itself at the next use.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Final
+
+_open_clients: Final[weakref.WeakSet[object]] = weakref.WeakSet()
+_cleanups: Final[list[Callable[[], None]]] = []
+
+
+def after_last_client(cleanup: Callable[[], None]) -> Callable[[], None]:
+    """Register a function, as a decorator. The latest runs first, so a module's runs before those of its imports."""
+    _cleanups.append(cleanup)
+    return cleanup
+
+
+def note_opened(client: object) -> None:
+    _open_clients.add(client)
+
+
+def note_closed(client: object) -> None:
+    """Run the registered functions if no other client is open."""
+    _open_clients.discard(client)
+    if not _open_clients:
+        for cleanup in reversed(_cleanups):
+            cleanup()
