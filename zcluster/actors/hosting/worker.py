@@ -132,7 +132,7 @@ class Actors:
         except (OSError, ValueError) as error:
             self._release(incarnation)
             incarnation.report = incarnation.with_exit(
-                hosting.DIED, f"{self._worker} cannot start its process: {error}"
+                hosting.DIED, f"{self._worker} cannot start its process: {self._runners.explain_failed_launch(error)}"
             )
 
     # -- the runners' events ------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.cli.shared.app import App
+from zcluster.cli.shared.environments import warn_of_temporary_environment
 from zcluster.text import engine_words as words
 from zcluster.text.formatting import plural
 
@@ -49,6 +50,8 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     app.clear_transient()
     if app.quiet:
         return
+    if not foreground:
+        warn_of_temporary_environment(app, cluster.directory)
     engine = report["engine"]
     if report["accept_quorum"]:
         engine += f" · accept quorum {report['accept_quorum']}"

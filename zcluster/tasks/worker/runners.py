@@ -149,16 +149,21 @@ class Runners:
             runner = self.launch(program, self._record)
         except OSError as error:
             self.take_back()
-            reason = str(error)
-            if not os.path.exists(sys.executable):
-                remedy = f"{command(self._spec.path)} status"
-                reason = f"its Python, {sys.executable}, is gone. To renew the workers, run: {remedy}"
+            reason = self.explain_failed_launch(error)
             self.refuse(self._inbox.tasks.values(), f"{self._worker} cannot start a process for the task: {reason}")
             self._inbox.tasks.clear()
             return
         self.active[program.key] = runner
         for descriptor in runner.descriptors:
             self._reactor.watch(descriptor, lambda: self._on_event(runner))
+
+    def explain_failed_launch(self, error: Exception) -> str:
+        if os.path.exists(sys.executable):
+            return str(error)
+        return (
+            f"its Python, {sys.executable}, is gone: the cluster's environment was moved or deleted, as happens after "
+            f"`uv run --with`. To renew the workers, run from a lasting environment: {command(self._spec.path)} status"
+        )
 
     def launch(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
         """Ask the zygote or a fork server for a runner, which the caller must watch and close.
