@@ -22,6 +22,8 @@ Each file imports only those above it:
     reload       start `jobs run` again when a source file changes
     shared_descriptors
                  the connections and files of an import that forks cannot share
+    job_environment
+                 give a job runner the variables of its environment file
     job_program  import a deployed module, and decide where its processes come from
     job_runner   the process that the supervisor keeps alive for a deployed module
     restore      create a cluster from a backup, atomically

@@ -20,7 +20,7 @@ from zcluster.jobs.definition import locate_module
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments, guests, run_files
 from zcluster.system.deployments import Deployment
-from zcluster.system.inputs import read_env_file
+from zcluster.system.env_file import read_env_file
 from zcluster.system.process import read_environment
 
 JOBS_VERSION: Final = 5
@@ -39,6 +39,7 @@ def deploy(
     source: str,
     *,
     env_file: Path | None = None,
+    expand_env: bool = False,
     timeout: float = 60.0,
     workers: Mapping[str, int] | None = None,
     max_jobs: int = 0,
@@ -54,6 +55,7 @@ def deploy(
     Args:
         source: a module's name, or the path of a .py file.
         env_file: variables to add to the supervisor's environment; read at each start of the job runner.
+        expand_env: expand `${NAME}` in that file.
         timeout: seconds for the import, the hooks of `on_start` and the constructors of services.
         workers: queue -> the number of processes that serve only this queue.
         max_jobs: replace a process after this many runs; 0 means never.
@@ -83,6 +85,7 @@ def deploy(
         paths=tuple(os.path.abspath(entry) for entry in entries if entry),
         python=os.path.abspath(python or sys.executable),
         env_file=None if env_file is None else os.path.abspath(env_file),
+        expand_env=expand_env,
         workers=dict(workers or {}),
         max_jobs=max_jobs,
         grace_s=grace,
@@ -92,6 +95,8 @@ def deploy(
     except UnicodeEncodeError:
         raise InvalidInput(f"cannot deploy {source!r} from {deployment.directory!r}: a name is not UTF-8") from None
     _require_current_release(cluster)
+    if expand_env:
+        cluster.control.take_over_from_older_release("expands_env")
     runner = cluster.control.call("deploy", deployment=request, timeout_s=timeout)
     return runner | {"serving": _wait_for_handover(cluster, runner, runner["retiring"])}
 

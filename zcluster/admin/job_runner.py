@@ -30,16 +30,16 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from zcluster.admin.job_program import JobProgram, load, log_to_stderr
+from zcluster.admin.job_environment import JobEnvironment
+from zcluster.admin.job_program import load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
-from zcluster.config import ClusterSpec, load_spec, place_of
+from zcluster.config import load_spec, place_of
 from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.jobs.processes import NotReady
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
-from zcluster.system.inputs import read_env_file
 from zcluster.tasks.protocol import PROTOCOL
 from zcluster.text.escaping import escape_lines
 from zcluster.transport import marks
@@ -81,20 +81,6 @@ class Signals:
         runner.wait()
 
 
-def use_env_file(path: Path) -> None:
-    """Add a file's variables to this process's environment, replacing those of the same name.
-
-    The file's TZ and PYTHONPATH also take effect in this process.
-
-    Raises:
-        InvalidInput: The file cannot be read, or is malformed.
-    """
-    variables = read_env_file(path)
-    os.environ.update(variables)
-    time.tzset()
-    sys.path[:0] = [os.path.abspath(entry) for entry in variables.get("PYTHONPATH", "").split(os.pathsep) if entry]
-
-
 def import_traceback(error: BaseException) -> str:
     """Return the traceback of the user's code behind a failed start, without the frames of the import machinery."""
     cause = error.__cause__ if isinstance(error, Error) and not isinstance(error, NotReady) else error
@@ -128,8 +114,9 @@ def _pass_on_python(deployment: Deployment) -> None:
             os.environ[name] = os.pathsep.join(dict.fromkeys(filter(None, [*entries, *inherited])))
 
 
-def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
-    """Give this process the deployment's directory, import path and environment, and import its module."""
+def _enter(deployment: Deployment) -> list[str]:
+    """Give this process the deployment's directory, import path and environment. Return warnings, or start again."""
+    environment = JobEnvironment()
     try:
         os.chdir(deployment.directory)
     except OSError as error:
@@ -137,9 +124,9 @@ def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
     os.environ["PWD"] = deployment.directory
     sys.path[:0] = deployment.paths
     _pass_on_python(deployment)
-    if deployment.env_file is not None:
-        use_env_file(Path(deployment.env_file))
-    return load(spec, deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s)
+    if deployment.env_file is None:
+        return []
+    return environment.use_file(Path(deployment.env_file), expand=deployment.expand_env)
 
 
 def _wait_until_deployed(directory: Path, number: int) -> None:
@@ -194,11 +181,11 @@ class _Reporter:
                 self._written = self._report
 
 
-def _report_failure(directory: Path, name: str, error: Exception) -> None:
+def _report_failure(directory: Path, name: str, error: Exception, warnings: list[str]) -> None:
     """Log why the module could not start, and write that to the report that the supervisor reads."""
     message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
     report = Report(
-        error=escape_lines(message),
+        error=escape_lines(". ".join([message, *warnings])),
         traceback=escape_lines(import_traceback(error)),
         lacks_workers=isinstance(error, Conflict) and not load_spec(directory).settings.workers,
     )
@@ -216,17 +203,24 @@ def main(arguments: list[str]) -> int:
     directory, name = Path(arguments[0]), arguments[1]
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
-    marks.hold(directory)
-    started = Report(python=sys.executable, python_file=place_of(sys.executable), task_protocol=PROTOCOL)
+    started = Report(
+        python=sys.executable, python_file=place_of(sys.executable), task_protocol=PROTOCOL, expands_env=True
+    )
+    warnings: list[str] = []
     with ExitStack() as opened:
         try:
-            contents, fork, warnings = _load(load_spec(directory), deployment)
+            warnings = _enter(deployment)
+            marks.hold(directory)
+            contents, fork, of_module = load(
+                load_spec(directory), deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s
+            )
+            warnings += of_module
             opened.callback(fork.close)
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
             if not deployment.deployed_ms:
                 application.prepare(lambda names: deployments.write_report(directory, name, Report(preparing=names)))
         except Exception as error:
-            _report_failure(directory, name, error)
+            _report_failure(directory, name, error, warnings)
             return 1
         reporter = _Reporter(
             directory, name, replace(started, **asdict(application.declared()), warnings=tuple(warnings))

@@ -18,7 +18,7 @@ from zcluster.status.judge import may_have_quorum
 from zcluster.status.records import Status
 from zcluster.status.replies import JobRunner
 from zcluster.system import deployments
-from zcluster.system.inputs import read_env_file
+from zcluster.system.env_file import read_env_file
 from zcluster.text.formatting import duration_text
 
 START_S: Final = 600.0

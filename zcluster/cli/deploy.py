@@ -16,6 +16,7 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.environments import LASTING, is_temporary
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import plural, shorten
 
@@ -54,6 +55,11 @@ env_file_option = click.option(
     type=click.Path(path_type=Path),
     metavar="FILE",
     help="Add the NAME=value lines of FILE to the module's environment.",
+)
+expand_env_option = click.option(
+    "--expand-env/--no-expand-env",
+    default=None,
+    help="Expand ${NAME} and ${NAME:-default} in the environment file, except in single quotes.",
 )
 
 
@@ -119,6 +125,7 @@ def _contents_text(declared: Declared) -> str:
     help="Run MODULE with this Python, in which zcluster must be installed (default: that of this command).",
 )
 @env_file_option
+@expand_env_option
 @click.option("--no-env-file", is_flag=True, help="Drop the environment file of the module's previous deploy.")
 @click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the start (default 60s).")
 @workers_option
@@ -134,6 +141,7 @@ def deploy(
     paths: tuple[Path, ...],
     python: Path | None,
     env_file: Path | None,
+    expand_env: bool | None,
     no_env_file: bool,
     timeout: float,
     workers: dict[str, int],
@@ -148,7 +156,7 @@ def deploy(
     cannot start, the old code stays. Otherwise the work in hand finishes on the old code, and the rest runs on the new.
 
     The code gets the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at
-    each start. Later deploys of MODULE keep --env-file, --workers, --max-jobs and --grace.
+    each start. Later deploys of MODULE keep --env-file, --expand-env, --workers, --max-jobs and --grace.
     """
     from zcluster.admin.deploy import deploy as deploy_module
     from zcluster.admin.deploy import deployment_of, kept_env_file, unshared_variables
@@ -163,13 +171,16 @@ def deploy(
             raise click.UsageError("--grace and --timeout have no effect in the foreground; leave them out")
         if directory or paths or python:
             raise click.UsageError("--directory, --path and --python do not work in the foreground; leave them out")
-        _run_in_foreground(app, module, env_file, workers, max_jobs, reload)
+        _run_in_foreground(app, module, env_file, bool(expand_env), workers, max_jobs, reload)
         return
     cluster = app.running_cluster()
     previous = deployment_of(cluster, module)
     kept = previous or Deployment(module=module, directory="")
     if env_file is None and not no_env_file:
         env_file = kept_env_file(kept, directory or Path())
+    _check_expansion(env_file, bool(expand_env))
+    if expand_env is None:
+        expand_env = kept.expand_env and env_file is not None
     if env_file is None and (unshared := unshared_variables(cluster)):
         names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
         app.say(f"The module does not get these variables of your shell; if it needs them, use --env-file: {names}")
@@ -178,6 +189,7 @@ def deploy(
         cluster,
         module,
         env_file=env_file,
+        expand_env=expand_env,
         timeout=timeout,
         workers={queue: count for queue, count in (kept.workers | workers).items() if count},
         max_jobs=kept.max_jobs if max_jobs is None else max_jobs,
@@ -187,7 +199,12 @@ def deploy(
         python=python,
     )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
-    _announce(app, runner, previous)
+    _announce(app, runner | {"expand_env": expand_env}, previous)
+
+
+def _check_expansion(env_file: Path | None, expand_env: bool) -> None:
+    if expand_env and env_file is None:
+        raise click.UsageError("--expand-env needs --env-file")
 
 
 def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) -> None:
@@ -217,6 +234,8 @@ def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) 
         app.say(escape(f"Settings: {settings}"))
     for warning in runner["warnings"]:
         app.say(escape(warning))
+    if is_temporary(runner["python"] or ""):
+        app.say(f"warning: uv deletes the module's Python when `uv run` ends; deploy again from {LASTING}")
     if not runner["serving"]:
         app.say(f"Its job runner has not taken over yet; see: {app.command} status")
 
@@ -226,6 +245,8 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
     from zcluster.system.deployments import GRACE_S
 
     options = [f"--workers {queue}={count}" for queue, count in runner["workers"].items()]
+    if runner["expand_env"]:
+        options.append("--expand-env")
     if runner["max_jobs"]:
         options.append(f"--max-jobs {runner['max_jobs']}")
     if runner["grace_s"] != GRACE_S:
@@ -236,34 +257,50 @@ def _settings_text(runner: Mapping[str, Any]) -> str:
 @verb("run")
 @click.argument("module")
 @env_file_option
+@expand_env_option
 @workers_option
 @max_jobs_option
 @click.option("--reload", is_flag=True, help="Start again whenever a source file changes. For development.")
 @pass_app
 def run(
-    app: App, module: str, env_file: Path | None, workers: dict[str, int], max_jobs: int | None, reload: bool
+    app: App,
+    module: str,
+    env_file: Path | None,
+    expand_env: bool | None,
+    workers: dict[str, int],
+    max_jobs: int | None,
+    reload: bool,
 ) -> None:
     """Run MODULE with this command's environment, and show its output. The same as `deploy --foreground`.
 
     Ctrl-C or SIGTERM lets the work in hand finish. A second one interrupts it, and it runs again later. With --json,
     one object is printed whenever the module starts, and its output goes to standard error.
     """
-    _run_in_foreground(app, module, env_file, workers, max_jobs, reload)
+    _run_in_foreground(app, module, env_file, bool(expand_env), workers, max_jobs, reload)
 
 
 def _run_in_foreground(
-    app: App, module: str, env_file: Path | None, workers: Mapping[str, int], max_jobs: int | None, reload: bool
+    app: App,
+    module: str,
+    env_file: Path | None,
+    expand_env: bool,
+    workers: Mapping[str, int],
+    max_jobs: int | None,
+    reload: bool,
 ) -> None:
     """Run a module's job runner in this process until a signal. With `reload`, start again after each edit."""
     import msgspec
 
     from zcluster.admin import job_program, job_runner
+    from zcluster.admin.job_environment import JobEnvironment
     from zcluster.admin.reload import Reloader
     from zcluster.apps.application import Application
     from zcluster.cli.run import choose_cluster
     from zcluster.errors import Error, InvalidInput
     from zcluster.jobs.runner import START_S
 
+    _check_expansion(env_file, expand_env)
+    environment = JobEnvironment(may_exec=app.owns_process)
     cluster = app.running_cluster()
     app.clear_transient()
     reloader = None
@@ -273,7 +310,8 @@ def _run_in_foreground(
     with redirect_stdout(sys.stderr if app.json else output), ExitStack() as opened:
         try:
             if env_file is not None:
-                job_runner.use_env_file(env_file)
+                for warning in environment.use_file(env_file, expand=expand_env):
+                    app.say(escape(warning))
             choose_cluster(os.environ, app, cluster)
             reserved = {queue: count for queue, count in workers.items() if count}
             contents, fork, warnings = job_program.load(

@@ -532,5 +532,7 @@ def main() -> NoReturn:
         sys.stderr = _void()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
-    root.main()
+    app = App()
+    app.owns_process = True
+    root.main(obj=app)
     raise AssertionError("unreachable: root.main exits")

@@ -133,6 +133,8 @@ class Deployer:
             raise kind(f"{report.error}. Nothing was changed\n{report.traceback}".rstrip())
         if child.process is None:
             raise InvalidInput(f"the job runner ended while importing {module} ({child.exit_text}). {see}")
+        if report is not None and candidate.deployment.expand_env and not report.expands_env:
+            raise Conflict(f"the zcluster of {candidate.deployment.python} is too old for --expand-env. {see}")
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:

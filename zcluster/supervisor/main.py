@@ -426,6 +426,7 @@ class RequestHandlers:
             "gateway": fleet.describe_gateway(),
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
             "records_declarations": True,  # `deploy` replaces a supervisor that does not
+            "expands_env": True,
             "extra_grace_s": fleet.extra_grace_s,
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),

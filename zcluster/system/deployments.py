@@ -72,6 +72,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     paths: tuple[str, ...] = ()  # further entries of the import path
     python: str = ""  # empty: the supervisor's
     env_file: str | None = None  # read at each start
+    expand_env: bool = False  # replace ${NAME} in that file
     workers: dict[str, int] = {}  # queue -> the processes that are reserved for it
     max_jobs: int = 0  # a process is replaced after this many runs; 0: never
     grace_s: float = GRACE_S
@@ -99,6 +100,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
             options += ["--python", self.python]
         if self.env_file is not None:
             options += ["--env-file", self.env_file]
+        if self.expand_env:
+            options.append("--expand-env")
         for queue, count in self.workers.items():
             options += ["--workers", f"{queue}={count}"]
         if self.max_jobs:
@@ -123,6 +126,7 @@ class Report(Declared, frozen=True, kw_only=True):
     python: str = ""  # the job runner's `sys.executable`; earlier releases report neither this nor the next
     python_file: str = ""  # `config.place_of` that executable at the start, which an upgrade in place changes
     task_protocol: int = 0  # 0 for the releases before protocol 6
+    expands_env: bool = False  # it knows `Deployment.expand_env`
 
 
 class _File(msgspec.Struct, frozen=True):

@@ -8,10 +8,8 @@ import stat
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import accumulate
-from pathlib import Path
 from typing import IO, Any, Final
 
-from zcluster.config import decode_text
 from zcluster.errors import InvalidInput
 
 NESTING_MAX: Final = 100
@@ -19,19 +17,6 @@ FIRST_BYTES: Final = 4096
 EMPTY_LINES_MAX: Final = 10_000
 _STRING: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
 _BRACKET: Final = re.compile(r"[\[\]{}]")
-ENV_FILE_BYTES_MAX: Final = 1 << 20
-_ENV_LINE: Final = re.compile(
-    r"""[ \t]*+
-    (?: (?:export[ \t]++)? (?P<name>[A-Za-z_]\w*+) [ \t]*+ = [ \t]*+
-        (?: '(?P<single>[^'\0]*+)'
-          | "(?P<double>(?:[^"\\\0]|\\[^\0])*+)"
-          | (?P<bare>(?!['"]|(?<=[ \t])\#) [^\s\0]++ (?:[ \t]++ [^\s\0\#][^\s\0]*+)*+)
-        )?
-    )?
-    [ \t]*+ (?:\#[^\n]*+)? (?:\n|\Z)""",
-    re.VERBOSE | re.ASCII,
-)
-"""One assignment, comment or empty line. A quoted value may span lines; in a bare one, ` #` begins a comment."""
 _OBJECT_START: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{\s*"[^\x00]*\Z')
 
 
@@ -87,36 +72,6 @@ def check_nesting(document: str, name: str) -> None:
     steps = (1 if bracket[0] in "[{" else -1 for bracket in _BRACKET.finditer(_STRING.sub("", document)))
     if any(depth > NESTING_MAX for depth in accumulate(steps)):
         raise InvalidInput(f"{name} is nested more than {NESTING_MAX} levels deep")
-
-
-def read_env_file(path: Path) -> dict[str, str]:
-    """Read a file of `NAME=value` lines. Messages name a line but never quote it, because it may hold a secret.
-
-    Raises:
-        InvalidInput: The file is unreadable, not a regular file, too long or not UTF-8, or a line is malformed.
-    """
-    try:
-        if path.exists() and not path.is_file():
-            raise InvalidInput(f"{path} is not a regular file; an environment file is read again at each start")
-        with path.open("rb") as file:
-            text = decode_text(read_limited(file, ENV_FILE_BYTES_MAX, str(path), "an environment file"))
-    except OSError as error:
-        raise InvalidInput(f"cannot read the environment file {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise InvalidInput(f"the environment file {path} is not UTF-8 text") from None
-    variables = {}
-    position = 0
-    while position < len(text):
-        line = _ENV_LINE.match(text, position)
-        if line is None:
-            number = text.count("\n", 0, position) + 1
-            raise InvalidInput(f"{path}, line {number}: expected NAME=value, NAME='value' or NAME=\"value\"")
-        if line["double"] is not None:
-            variables[line["name"]] = re.sub(r'\\([n"\\])', lambda pair: pair[1].replace("n", "\n"), line["double"])
-        elif line["name"]:
-            variables[line["name"]] = line["single"] or line["bare"] or ""
-        position = line.end()
-    return variables
 
 
 def _check_file_size(stream: IO[Any], bytes_max: int, name: str, kind: str) -> None:

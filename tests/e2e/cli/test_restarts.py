@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import zcluster
-from tests.e2e.cli.commands import z, z_json
+from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.polling import until
 from zcluster.admin.settings import change_setting
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 WAIT_S = 120
 SHOP = """
-import os, pathlib, time
+import os, pathlib, sys, time
 import zcluster
 
 DATABASE = os.environ["DATABASE"]
@@ -30,6 +31,10 @@ def charge():
     while not os.path.exists("go"):
         time.sleep(0.02)
     return "charged"
+
+@zcluster.job
+def environment():
+    return [DATABASE, sys.flags.hash_randomization, os.environ["PATH"].count("/shop/bin")]
 
 @zcluster.service
 class Prices:
@@ -107,3 +112,23 @@ def test_a_removed_worker_waits_for_a_job_that_must_not_run_twice(cluster: zclus
         until(Path("begun").exists)
         cluster.scale_workers(0, progress=release_job)
         assert job.result(WAIT_S) == "charged"
+
+
+def test_an_env_file_applies_from_the_start_of_python(cluster: zcluster.LocalCluster) -> None:
+    Path(".env").write_text("ROOT=data\nDATABASE=${ROOT}/db\nPYTHONHASHSEED=0\nPATH=/shop/bin:${PATH}\n")
+    options = ("shop", "--env-file", ".env")
+    with cluster.connect() as client:
+
+        def environment() -> object:
+            return client.jobs.enqueue("shop:environment").result(WAIT_S)
+
+        with subprocess.Popen([*COMMAND, "jobs", "run", *options, "--expand-env"]) as foreground:
+            try:
+                assert environment() == ["data/db", 0, 1]
+            finally:
+                foreground.terminate()
+        assert "line 2" in z("deploy", *options).stderr
+        assert environment() == ["${ROOT}/db", 0, 1]
+        z("deploy", "shop", "--expand-env")
+        assert z_json("deploy", "shop")["warnings"] == []
+        assert environment() == ["data/db", 0, 1]

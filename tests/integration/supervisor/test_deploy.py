@@ -47,8 +47,8 @@ class Supervisor:
     def progress(self, client: bytes, steps: object) -> bool:
         return self.client_waits
 
-    def deploy(self, report: Report | None, timeout_s: float = 600) -> Child:
-        self.deployer.deploy(b"client", SHOP, timeout_s)
+    def deploy(self, report: Report | None, timeout_s: float = 600, deployment: Deployment = SHOP) -> Child:
+        self.deployer.deploy(b"client", deployment, timeout_s)
         candidate = self.fleet.job_runners()[-1]
         if report is not None:
             deployments.write_report(self.path, candidate.name, report)
@@ -182,3 +182,9 @@ def test_the_record_has_the_declarations_however_many_they_are(supervisor: Super
     supervisor.collect(child)
     supervisor.fleet.start(child, time.monotonic_ns())
     assert supervisor.fleet.describe_job_runner(child)["services"] == ("Model",)
+
+
+def test_a_job_runner_that_would_ignore_expand_env_is_refused(supervisor: Supervisor) -> None:
+    supervisor.deploy(IMPORTED, deployment=msgspec.structs.replace(SHOP, expand_env=True))
+    assert "too old for --expand-env" in str(supervisor.replies[-1])
+    assert supervisor.saved() == []

@@ -11,7 +11,7 @@ import pytest
 from zcluster.errors import InvalidInput
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment
-from zcluster.system.inputs import read_env_file
+from zcluster.system.env_file import read_env_file
 
 SHOP = Deployment(module="shop.jobs", directory="/srv/shop", number=1, deployed_ms=1)
 
@@ -58,7 +58,7 @@ def test_select_refuses_a_module_that_is_not_deployed() -> None:
 )
 def test_env_file_values(tmp_path: Path, line: str, value: str) -> None:
     (tmp_path / "env").write_bytes(line.encode())
-    assert read_env_file(tmp_path / "env") == {"A": value}
+    assert read_env_file(tmp_path / "env").variables == {"A": value}
 
 
 @pytest.mark.parametrize("line", ["secret", "A='secret", 'A="x"secret', "1A=secret", "A=secret\0"])
@@ -67,6 +67,43 @@ def test_env_file_errors_name_the_line_and_hide_its_text(tmp_path: Path, line: s
     with pytest.raises(InvalidInput, match="line 3") as raised:
         read_env_file(tmp_path / "env")
     assert "secret" not in str(raised.value).partition("line 3")[2]
+
+
+@pytest.mark.parametrize(
+    ("written", "expanded"),
+    [
+        ("${ROOT}/media", "data/media"),
+        ('"${ROOT} ${A}"', "data inherited"),
+        ("${NOT_SET:-a b}${EMPTY:-c}${ROOT:-d}${EMPTY}", "a bcdata"),
+        ("${LITERAL}", "${ROOT}"),
+    ],
+)
+def test_a_reference_is_expanded_or_warned_of(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str, expanded: str
+) -> None:
+    monkeypatch.setenv("A", "inherited")
+    monkeypatch.setenv("ROOT", "overridden")
+    (tmp_path / "env").write_text(f"ROOT=data\nEMPTY=\nLITERAL='${{ROOT}}'\nA={written}")
+    variables, (warning,) = read_env_file(tmp_path / "env")
+    assert variables["A"] == written.strip('"')
+    assert "line 4" in warning and "--expand-env" in warning
+    variables, warnings = read_env_file(tmp_path / "env", expand=True)
+    assert (variables["A"], warnings) == (expanded, [])
+
+
+def test_a_name_without_braces_stays_and_is_warned_of_if_it_is_set(tmp_path: Path) -> None:
+    (tmp_path / "env").write_text("A=pa$sword\nB=$A/bin")
+    variables, (warning,) = read_env_file(tmp_path / "env", expand=True)
+    assert variables == {"A": "pa$sword", "B": "$A/bin"}
+    assert "line 2" in warning
+
+
+@pytest.mark.parametrize("value", ["${secret}", "${secret", "${A:?secret}", "${B:-${A}}", "${A}" * 20])
+def test_a_reference_that_cannot_be_expanded_is_refused(tmp_path: Path, value: str) -> None:
+    (tmp_path / "env").write_text(f"A={'x' * 100_000}\nB={value}")
+    with pytest.raises(InvalidInput, match="line 2") as raised:
+        read_env_file(tmp_path / "env", expand=True)
+    assert "secret" not in str(raised.value).partition("line 2")[2]
 
 
 def test_an_env_file_that_cannot_be_read_again_is_refused(tmp_path: Path) -> None:

@@ -83,6 +83,8 @@ class App:
         self.verbose = 0
         self.no_color = False
         self.yes = False
+        self.owns_process = False
+        """Whether the command is this process's program, and was not called by another one."""
         self.emitted = False
         self.output_taken = False
         """Whether standard output carries data: then what is said of them goes to standard error, --json included."""
