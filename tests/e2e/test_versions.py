@@ -2,17 +2,19 @@
 
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
 In version 6, limits change in the checkpoint and in the log, which also has writes that they refused. Version 7
-continues that sample.
+continues that sample. Version 8 adds a stream with one setback of the clock in the checkpoint, and one in the log.
 """
 
 from __future__ import annotations
 
 import tarfile
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 import zcluster
+from tests.e2e.wrong_clock import YEAR_S, WrongClock
 from zcluster.admin.lifecycle import down, up
 from zcluster.base import wire
 from zcluster.errors import NotSupported
@@ -65,6 +67,8 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                 if version > 5:
                     with pytest.raises(zcluster.LimitReached, match="ttl_keys_max"):
                         client.kv.put("fifth", b"", ttl=60)
+                if version > 7:
+                    check_stored_setbacks(client)
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
@@ -72,10 +76,17 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
 
 def check_stored_streams(client: zcluster.Client) -> None:
     """The sample's records lie in stream segments, in its checkpoint and in its log."""
-    (info,) = client.streams()
+    (info,) = (info for info in client.streams() if info.name != "times")
     assert info._replace(size_bytes=0) == ("orders", 2, 5, 30, 0, 36_500 * DAY_S, 1 << 20, True)
     records = [(record.offset, record.key, record.value) for record in client.stream("orders").read()]
     assert records == [(i, f"k{i % 3}" if i % 2 else None, b"%d" % i * 20) for i in range(5, 30)]
+
+
+def check_stored_setbacks(client: zcluster.Client) -> None:
+    stream = client.stream("times")
+    records = list(stream.read())
+    assert [record.time.year for record in records] == [2116, 2026, 2106, 2026]
+    assert list(stream.read(datetime(2100, 1, 1, tzinfo=UTC))) == [], "both times are known to be wrong"
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
@@ -167,6 +178,30 @@ def test_only_the_quota_bounds_keys_with_a_ttl_once_all_know_version_6(monkeypat
         cluster.wait_healthy()
         client.kv.put("second", b"", ttl=DAY_S)
         assert list(client.kv.list("")) == ["first", "second"] and cluster.verify()["equal"]
+
+
+def test_log_time_follows_a_corrected_clock_once_all_know_version_8(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = WrongClock(tmp_path / "clock", monkeypatch)
+    monkeypatch.setenv("OLDER_VERSION", "7")
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
+    with zcluster.LocalCluster(nodes=2, workers=0) as cluster, cluster.connect() as client:
+        stream = client.stream("s")
+
+        def new_record_is_ahead() -> bool:
+            (record,) = stream.read(stream.append(b""))
+            return record.time > datetime.now(UTC) + timedelta(days=1)
+
+        clock.set_error(YEAR_S)
+        assert new_record_is_ahead()
+        clock.set_error(0)
+        for node in cluster.nodes:
+            assert new_record_is_ahead() and cluster.verify()["equal"]
+            (cluster.directory / f"{node}.new").touch()
+            cluster.restart(node)
+        cluster.wait_healthy()
+        assert not new_record_is_ahead() and cluster.verify()["equal"]
 
 
 LATE = """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -11,12 +10,13 @@ import pytest
 from tests.depth import deep
 from zcluster.base.types import MS, PAXOS, RAFT
 from zcluster.consensus import engine_class
+from zcluster.machines import api
 from zcluster.machines.service import Journal
 from zcluster.node.files.repairs import Repairs
 from zcluster.node.files.sweeper import Sweeper
 from zcluster.node.replica import Replica
 from zcluster.sim.run import Case, Run
-from zcluster.sim.world.faults import CRASH, DISK, GROUPS
+from zcluster.sim.world.faults import CLOCK, CRASH, DISK, GROUPS
 from zcluster.storage.files import FileDirectory
 from zcluster.streams import fetches
 from zcluster.streams.service import Streams
@@ -41,12 +41,18 @@ def test_streams_keep_their_promises(engine: str, seed: int) -> None:
     assert seed != FIRST or run.readers[0].records_read > 0
 
 
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + deep(2)))
+def test_streams_keep_their_promises_while_clocks_jump(seed: int) -> None:
+    outcome = world(seed, (CLOCK, CRASH)).run()
+    assert (outcome.property, outcome.detail) == ("", "")
+
+
 class Bug(NamedTuple):
     """`replacement` takes the place of `owner.name`. The search begins at `seed`, and must end with `violation`."""
 
     owner: Any
     name: str
-    replacement: Callable[..., Any]
+    replacement: object
     groups: tuple[str, ...]
     violation: str
     seed: int = 1
@@ -57,8 +63,8 @@ def publish_at_once(replica: Replica) -> None:
         replica._out.capture, replica._held_capture = replica._held_capture, None
 
 
-def keep_one_too_few(stream: StreamState, now_ms: int, right: Any = StreamState.first_to_keep) -> int:
-    first = right(stream, now_ms)
+def keep_one_too_few(stream: StreamState, *time: Any, right: Any = StreamState.first_to_keep) -> int:
+    first = right(stream, *time)
     return min(first + 1, stream.head.end) if first > stream.head.first else first
 
 
@@ -84,11 +90,12 @@ BUGS = {
     "checkpoint loses its files": Bug(FileDirectory, "_named_by_checkpoints", lambda *_: set(), (CRASH,), "files", 14),
     "transfer without files": Bug(FileDirectory, "lacking", lambda *_: [], (CRASH,), "files", 14),
     "damage is not repaired": Bug(Repairs, "note_damage", lambda *_: False, (DISK,), "liveness"),
+    "log time never falls": Bug(api, "SETBACKS_SINCE", 1_000, (CLOCK,), "log time"),
     "files are never deleted": Bug(Sweeper, "sweep_within", lambda *_: None, (), "liveness"),
 }
 
 
-@pytest.mark.deep(keep=["aborted append stays"])
+@pytest.mark.deep(keep=["aborted append stays", "log time never falls"])
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]

@@ -24,7 +24,7 @@ import msgspec
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
-VERSION: Final = 7
+VERSION: Final = 8
 """The newest *cluster version* that this code knows. The version fixes what replicas apply and store.
 
     1   put, get, delete, cas, append, list
@@ -34,6 +34,7 @@ VERSION: Final = 7
     5   streams, and the files that hold their segments
     6   limits that change through the log; `leases_max` no longer bounds keys with a ttl
     7   every replica writes the change table, on which cached reads rely; the stored data are those of version 6
+    8   log time follows a clock that was set back, and the streams store these setbacks
 
 A cluster begins at version 1. Its leader raises the version through a log entry once every member has reported that
 it knows the new one. Older code stops at that entry instead of applying what it does not understand. Any change to the
@@ -184,7 +185,7 @@ GROUP_VERSION: Final = 1  # `frames` is one encoded number: the cluster version 
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Decoded data of a KIND_FRAMES entry. `log_time_ms` is wall-clock time that never falls along the log."""
+    """Decoded data of a KIND_FRAMES entry. `log_time_ms` is the time on the wall clock of its leader."""
 
     group: int
     log_time_ms: int

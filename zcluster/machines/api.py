@@ -7,10 +7,24 @@ Every replica applies the same frames in the same order and must reach the same 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.base.owned_files import OwnedFile
 from zcluster.machines.service import Service
+
+SETBACKS_SINCE: Final = 8
+HELD_MS_MAX: Final = 1_000
+
+
+def next_log_time(log_time_ms: int, wall_ms: int, version: int) -> int:
+    """Return the log time after an entry that its leader has written at `wall_ms`.
+
+    Log time waits for a clock that is up to HELD_MS_MAX behind, and follows one that was set back further. Before the
+    cluster version SETBACKS_SINCE, it always waits.
+    """
+    if version >= SETBACKS_SINCE and wall_ms < log_time_ms - HELD_MS_MAX:
+        return max(0, wall_ms)
+    return max(log_time_ms, wall_ms)
 
 
 class Snapshot(Protocol):

@@ -283,6 +283,8 @@ class ServiceHost(SessionMachine):
         self._results = []
         self._unfinished = False
         self._host(state.first, state.others)
+        for service in self._all:
+            service.begin_entry(self.sessions.now_ms)
 
     def start_new_cluster(self, cluster_id: str) -> None:
         """Make this the first state of another cluster: all sessions end, and the services keep their data.

@@ -178,7 +178,10 @@ class Service(ABC):
         return {code: handler for code, handler in handlers.items() if rows[code].version <= version}
 
     def begin_entry(self, log_time_ms: int) -> None:
-        """Take note of the log time before an entry is applied. This is the only clock that a service may use."""
+        """Take note of the log time before an entry is applied, and after a restore.
+
+        This is the only clock that a service may use. It falls when the wall clock is set back.
+        """
         return
 
     def decode_bulk(self, data: bytes) -> CheckedFrame[Any] | None:

@@ -63,7 +63,7 @@ class Session:
 
 
 class Sessions:
-    """The table. `now_ms` is log time: it comes from entries and never falls."""
+    """The table. `now_ms` is log time, which comes from entries."""
 
     def __init__(self, sessions_max: int, table_bytes_max: int = TABLE_BYTES_MAX) -> None:
         self.sessions_max = sessions_max
@@ -82,8 +82,12 @@ class Sessions:
         return session_id in self._table
 
     def advance(self, log_time_ms: int) -> None:
-        """Advance log time and drop sessions that were idle too long."""
-        self.now_ms = max(self.now_ms, log_time_ms)
+        """Set log time and drop sessions that were idle too long. If it falls, all idle times begin again."""
+        has_fallen = log_time_ms < self.now_ms
+        self.now_ms = log_time_ms
+        if has_fallen:
+            for session_id, session in list(self._table.items()):
+                self._touch(session_id, session)
         oldest_ms = self.now_ms - IDLE_MS_MAX
         table = self._table
         while table and next(iter(table.values())).last_ms < oldest_ms:

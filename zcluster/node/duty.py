@@ -59,6 +59,10 @@ class ReplicaView(Protocol):
         """The monotonic time of the current turn."""
 
     @property
+    def wall_ms(self) -> int:
+        """The wall-clock time of the current turn. It may jump in both directions."""
+
+    @property
     def leading_term(self) -> Term | None:
         """The term in which this replica leads, or None if it does not lead."""
 

@@ -46,7 +46,7 @@ from zcluster.cached_reads.publishing import FindColumn, Publisher
 from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Load, Ready
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, StorageError
-from zcluster.machines.api import Machine, Snapshot
+from zcluster.machines.api import Machine, Snapshot, next_log_time
 from zcluster.machines.service import Unfinished
 from zcluster.node.duty import LeaderDuty, Stage
 from zcluster.node.files.effects import FileRead, UnwrittenFiles
@@ -278,7 +278,7 @@ class Applied:
         entry n + 1 --apply--> results      machine, index, epoch, log time, configuration --meta--> names a checkpoint
         a received checkpoint --replace-->   of exactly that
 
-    Every entry is applied once, in log order. Log time never falls, whatever the clocks of successive leaders say. An
+    Every entry is applied once, in log order. Log time follows the clocks of the leaders (`next_log_time`). An
     entry that this version does not understand stops the node, because skipping it would make the state diverge. The
     same rules hold for a running replica and for reading a dead node's log (`backup.rebuild`).
 
@@ -333,7 +333,7 @@ class Applied:
             return []
         if payload.group != wire.GROUP_FRAMES:
             raise _too_new(entry, f"is for group {payload.group}")
-        self._log_time_ms = max(self._log_time_ms, payload.log_time_ms)
+        self._log_time_ms = next_log_time(self._log_time_ms, payload.log_time_ms, self.machine.version)
         return self.machine.apply(entry.index, self._log_time_ms, payload.frames)
 
     def _upgrade(self, entry: Entry, payload: wire.Payload) -> None:
@@ -430,6 +430,7 @@ class Replica:
             raise ValueError("two leader duties take the same kind of request; give each kind to one duty")
         self._on_duty = False  # the duties may hold state or requests, so they must be told to step down
         self.now = now  # of the current turn
+        self.wall_ms = 0
         self._after_persist = AfterPersistQueue()
         self._announced: tuple[ReplicaId, Term] = (0, 0)
         self._handover = handover or HandoverPolicy(NO_REPLICA, NO_REPLICA, NEVER)
@@ -636,6 +637,7 @@ class Replica:
     def _advance(self, now: Nanoseconds, wall_ms: int) -> None:
         """Do the first half of a turn: apply what is due, propose the waiting writes, and start read barriers."""
         self.now = now
+        self.wall_ms = wall_ms
         core, reads, digests = self.core, self._reads, self.digests
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
             self._backlog.add(NO_CLIENT, wire.MARK_FRAME)

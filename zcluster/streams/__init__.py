@@ -10,6 +10,7 @@ segment*, which the node writes, checks, transfers and backs up (`zcluster.base.
 
     replica     state        one stream: its tail, the rows of its segments, its retention
                 service      all streams: the handlers, the limits, sealing; `sections` is its part of a checkpoint
+                setbacks     the age of records after the clock was set back
                 fetches      the leader answers readers
                 upkeep       the leader logs the limits, and the time for `max_age`
                 feature      registers these

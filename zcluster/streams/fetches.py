@@ -28,6 +28,7 @@ from zcluster.streams.blocks import Blocks, SegmentFile
 from zcluster.streams.operations import VERSION, Fetch, Fetched
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.service import Streams
+from zcluster.streams.setbacks import corrected
 from zcluster.streams.state import Head, Segment, StreamState
 
 PAGE_BYTES: Final = 1 << 20
@@ -170,10 +171,14 @@ class Fetches(LeaderDuty[Streams]):
         fetch = request.fetch
         stream = self._stream(fetch.name)
         head = stream.head
+        setbacks = self.service.setbacks
+        now_ms = max(replica.wall_ms, self.service.now_ms)
+        if setbacks and fetch.time_ms is not None:
+            head = msgspec.structs.replace(head, trimmed_ms=corrected(setbacks, head.trimmed_ms, now_ms))
         if _is_gone(head, fetch):
             return Reply(waiter, wire.RESULT, wire.encode(Fetched(head.id, head.first, head.end, None)))
         if fetch.offset is None and fetch.time_ms is not None:
-            segment = stream.segment_since(fetch.time_ms)
+            segment = stream.segment_since(fetch.time_ms, now_ms, setbacks)
         else:
             segment = stream.segment_holding(head.first if fetch.offset is None else fetch.offset)
         if segment is not None:

@@ -5,6 +5,7 @@ kind 1  head        the fields of `state.Head`      begins a stream; the followi
 kind 2  holds       [group, {partition: offset}]
 kind 3  segments    [row, ...]                      see `state.Segment`
 kind 4  tail        [index, [payload, ...]]         see `blocks`
+kind 5  setbacks    [setback, ...]                  see `setbacks`; left out if there are none
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import msgspec
 
 from zcluster.machines.service import CHUNK_BYTES, Section
 from zcluster.streams.operations import Fields, Limits, Name, Number
+from zcluster.streams.setbacks import Setbacks
 from zcluster.streams.state import Head, Segment, StreamState
 
 TOTALS: Final = 0
@@ -23,6 +25,7 @@ HEAD: Final = 1
 HOLDS: Final = 2
 SEGMENTS: Final = 3
 TAIL: Final = 4
+SETBACKS: Final = 5
 SEGMENTS_PER_SECTION: Final = 100
 
 T = TypeVar("T")
@@ -35,7 +38,7 @@ class Totals(Fields, frozen=True):
     limits: Limits = Limits()
 
 
-def write_sections(totals: Totals, streams: Iterable[StreamState]) -> Iterator[Section]:
+def write_sections(totals: Totals, streams: Iterable[StreamState], setbacks: Setbacks) -> Iterator[Section]:
     """Yield the sections of streams that do not change meanwhile."""
     if totals != Totals():
         yield Section(TOTALS, totals)
@@ -50,19 +53,24 @@ def write_sections(totals: Totals, streams: Iterable[StreamState]) -> Iterator[S
             index, payloads = stream.tail.slice(start, CHUNK_BYTES)
             yield Section(TAIL, [index, payloads])
             start += len(payloads)
+    if setbacks:
+        yield Section(SETBACKS, setbacks)
 
 
-def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState]]:
-    """Rebuild the totals and streams that `write_sections` was given.
+def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState], Setbacks]:
+    """Rebuild the totals, streams and setbacks that `write_sections` was given.
 
     Raises:
         ValueError: The sections are malformed or incomplete.
     """
     totals = Totals()
+    setbacks: Setbacks = ()
     streams: list[StreamState] = []
     for kind, content in sections:
         if kind == TOTALS:
             totals = checked(content, Totals)
+        elif kind == SETBACKS:
+            setbacks = checked(content, Setbacks)
         elif kind == HEAD:
             streams.append(StreamState(checked(content, Head)))
         elif kind == HOLDS and streams:
@@ -77,7 +85,7 @@ def read_sections(sections: Iterable[Section]) -> tuple[Totals, list[StreamState
             raise ValueError(f"the streams have an unexpected section of kind {kind}")
     for stream in streams:
         _check_whole(stream)
-    return totals, streams
+    return totals, streams, setbacks
 
 
 def _check_whole(stream: StreamState) -> None:

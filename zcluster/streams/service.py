@@ -22,6 +22,7 @@ from zcluster.streams.blocks import stored_size
 from zcluster.streams.operations import Append, AppendAfter, Configure, Fields, Hold, Limits, Named, Release, Trim
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.sections import Totals, checked, read_sections, write_sections
+from zcluster.streams.setbacks import Setbacks, after_step
 from zcluster.streams.state import Head, StreamState
 
 TAILS_PER_SEGMENT: Final = 4
@@ -56,7 +57,8 @@ class Streams(Service):
         streams: By name, in the order of their creation.
         stored_bytes: The size of all tails and stream segments, which `limits.bytes_max` bounds.
         ageing: The names of the streams that have a `max_age`.
-        now_ms: The log time of the last entry. Not replicated: it is 0 after a restore.
+        now_ms: The log time of the last entry.
+        setbacks: The falls of log time.
         change_count: Rises whenever a reader may have something new to learn. Not replicated.
     """
 
@@ -69,6 +71,7 @@ class Streams(Service):
         self.stored_bytes = 0
         self.ageing: set[str] = set()
         self.now_ms = 0
+        self.setbacks: Setbacks = ()
         self.change_count = 0
         self._version = 1
         self._last_id = 0
@@ -108,6 +111,13 @@ class Streams(Service):
 
     def begin_entry(self, log_time_ms: int) -> None:
         """See Service.begin_entry."""
+        has_fallen = log_time_ms < self.now_ms
+        if has_fallen or self.setbacks:
+            self.setbacks = after_step(self.setbacks, self.now_ms, log_time_ms)
+        if has_fallen:  # a search by time needs the blocks of each tail and segment in order
+            for stream in self.streams.values():
+                if stream.tail and stream.tail.index[len(stream.tail) - 1].time_ms > log_time_ms:
+                    self._seal(stream)
         self.now_ms, self._listing = log_time_ms, None
 
     # -- operations that a transaction may use ------------------------------------------------------------------------
@@ -283,7 +293,7 @@ class Streams(Service):
 
     def _retain(self, stream: StreamState) -> None:
         """Remove the records that the stream's retention no longer keeps."""
-        self._remove_below(stream, stream.first_to_keep(self.now_ms))
+        self._remove_below(stream, stream.first_to_keep(self.now_ms, self.setbacks))
 
     def _remove_below(self, stream: StreamState, offset: int) -> None:
         if offset <= stream.head.first:
@@ -297,12 +307,12 @@ class Streams(Service):
     def capture(self) -> Capture:
         """See Service.capture."""
         streams = [stream.copy() for stream in self.streams.values()]
-        return Capture(write_sections(Totals(self._last_id, self.limits), streams))
+        return Capture(write_sections(Totals(self._last_id, self.limits), streams, self.setbacks))
 
     def restored(self, version: int, sections: Iterator[Section]) -> Self:
         """See Service.restored."""
         service = type(self)()
-        totals, streams = read_sections(sections)
+        totals, streams, service.setbacks = read_sections(sections)
         service._last_id, service.limits = totals.last_id, totals.limits
         for stream in streams:
             service.streams[stream.head.name] = stream

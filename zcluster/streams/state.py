@@ -22,6 +22,7 @@ import msgspec
 from zcluster.base.owned_files import FileSet, OwnedFile
 from zcluster.streams.blocks import ENTRY, Blocks
 from zcluster.streams.operations import Fields, Name, Number
+from zcluster.streams.setbacks import Setbacks, corrected
 
 SPAN_PARTS: Final = 16
 """A span has about this fraction of a full segment's bytes at most, and covers about this fraction of `max_age`."""
@@ -120,8 +121,13 @@ class StreamState:
             return self.segments[number]
         return None
 
-    def segment_since(self, time_ms: int) -> Segment | None:
+    def segment_since(self, time_ms: int, now_ms: int, setbacks: Setbacks) -> Segment | None:
         """Return the first segment with a block of this time or later, or None if all segments are older."""
+        if setbacks:  # the segments may be out of order
+            for segment in self.segments:
+                if segment.time_ms >= time_ms and corrected(setbacks, segment.time_ms, now_ms) >= time_ms:
+                    return segment
+            return None
         number = bisect_left(self.segments, time_ms, key=attrgetter("time_ms"))
         if number < len(self.segments):
             return self.segments[number]
@@ -163,7 +169,7 @@ class StreamState:
         del self.segments[:count]
         if self.segments:
             times_ms = [span.time_ms for span in self.segments[0].spans if span.end <= before]
-            head.trimmed_ms = max([head.trimmed_ms, *times_ms])
+            head.trimmed_ms = max(times_ms, default=head.trimmed_ms)
         else:
             block_count = self.tail.index.holding(before)  # the blocks that lie wholly below `before`
             if block_count:
@@ -171,7 +177,7 @@ class StreamState:
                 self.tail.remove(0, block_count)
 
     # -- retention ----------------------------------------------------------------------------------------------------
-    def first_to_keep(self, now_ms: int) -> int:
+    def first_to_keep(self, now_ms: int, setbacks: Setbacks) -> int:
         """Return the offset below which the retention removes the records at this log time.
 
         `max_bytes` never removes the newest block or span, so that an append that exceeds it can still be read.
@@ -190,7 +196,7 @@ class StreamState:
             excess_bytes = self.size_bytes - head.max_bytes
         first = head.first
         for span in self._spans():
-            is_old = 0 < head.max_age_ms <= now_ms - span.time_ms
+            is_old = 0 < head.max_age_ms <= now_ms - corrected(setbacks, span.time_ms, now_ms)
             if span.end > consumed or not (is_old or (excess_bytes > 0 and span.end < head.end)):
                 break
             first = span.end

@@ -13,6 +13,7 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Index, Nanoseconds
 from zcluster.config import Settings
+from zcluster.machines.api import next_log_time
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
 from zcluster.node.requests import Waiter
 from zcluster.streams.operations import EXPIRE, LIMITS, VERSION, Limits
@@ -37,7 +38,6 @@ class Upkeep(LeaderDuty[Streams]):
         self._want(limits)
         self._proposed: Index = 0
         self._check_at: Nanoseconds = 0
-        self._clock: tuple[int, Nanoseconds] | None = None  # a log time, and when this leader first saw it
 
     def _want(self, limits: Limits) -> None:
         """Set the limits that `turn` proposes, with and without the flag for a nearly full disk."""
@@ -67,36 +67,29 @@ class Upkeep(LeaderDuty[Streams]):
             ops.append([LIMITS.code, *msgspec.structs.astuple(limits)])
         if service.ageing and replica.now >= self._check_at:
             self._check_at = replica.now + AGE_CHECK
-            if replica.applied_index >= self._proposed and self._may_have_expired(replica.now):
+            if replica.applied_index >= self._proposed and self._needs_the_time(replica):
                 ops.append([EXPIRE.code])
         return Work([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
 
     def _note_proposal(self, index: Index | None) -> None:
         """Keep the log index of this duty's proposal, so that no other follows until it is applied.
 
-        None means that it was refused. The estimate of the log time is then dropped.
+        None means that it was refused.
         """
-        if index is None:
-            self._clock = None
-        else:
+        if index is not None:
             self._proposed = index
 
-    def _may_have_expired(self, now: Nanoseconds) -> bool:
-        """Estimate the log time that an entry would get, and return whether it would remove a record.
-
-        A new leader cannot know how long ago the last entry was written, so it returns True.
-        """
-        service, clock = self.service, self._clock
-        if clock is None or clock[0] != service.now_ms:
-            self._clock = service.now_ms, now
-        if clock is None:
+    def _needs_the_time(self, replica: ReplicaView) -> bool:
+        """Return whether an entry would remove a record, or record a setback, from which some records' age counts."""
+        service = self.service
+        now_ms = next_log_time(service.now_ms, replica.wall_ms, replica.version)
+        if now_ms < service.now_ms:
             return True
-        now_ms = max(service.now_ms, clock[0] + (now - clock[1]) // MS)
         streams = (service.streams[name] for name in service.ageing)
-        return any(stream.first_to_keep(now_ms) > stream.head.first for stream in streams)
+        return any(stream.first_to_keep(now_ms, service.setbacks) > stream.head.first for stream in streams)
 
     def step_down(self) -> Sequence[Waiter]:
-        self._proposed, self._check_at, self._clock = 0, 0, None
+        self._proposed, self._check_at = 0, 0
         return ()
 
     def status(self) -> dict[str, Any]:

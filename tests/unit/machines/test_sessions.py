@@ -181,7 +181,7 @@ def test_late_registration_does_not_revive_evicted_session() -> None:
 
 
 @pytest.mark.shows(mistake="a session expires by a local clock")
-def test_idle_sessions_expire_by_log_time_and_time_never_falls() -> None:
+def test_idle_sessions_expire_by_log_time_also_after_it_has_fallen() -> None:
     log = Log()
     log.apply(register(1))
     log.time_ms += IDLE_MS_MAX // 2
@@ -194,7 +194,10 @@ def test_idle_sessions_expire_by_log_time_and_time_never_falls() -> None:
     assert nonces(log) == [2, 3]
     log.time_ms = 5
     log.apply(register(2))
-    assert [session.last_ms for _, session in log.machine.sessions.items()] == [log.machine.sessions.now_ms] * 2
+    assert [session.last_ms for _, session in log.machine.sessions.items()] == [5, 5]
+    log.time_ms += IDLE_MS_MAX + 1
+    log.apply(register(4))
+    assert nonces(log) == [4]
 
 
 def test_captured_session_never_changes() -> None:

@@ -302,7 +302,17 @@ def test_stalled_disk_queues_no_repeated_replies() -> None:
 
 
 @pytest.mark.shows(mistake="a session expires by a local clock")
-def test_log_time_never_falls() -> None:
+@pytest.mark.parametrize(("version", "expected_ms"), [(7, 9000), (8, 400)])
+def test_log_time_follows_a_clock_that_was_set_back_from_version_8_on(version: int, expected_ms: int) -> None:
+    replica, core, machine = make()
+    machine.version = version
+    core.commit(b"a", time_ms=9000)
+    core.commit(b"b", time_ms=400)
+    effects(replica)
+    assert [time for _, time, _ in machine.applied] == [9000, expected_ms]
+
+
+def test_log_time_waits_for_a_clock_that_is_slightly_behind() -> None:
     replica, core, machine = make()
     core.commit(b"a", time_ms=1000)
     core.commit(b"b", time_ms=400)
@@ -447,7 +457,7 @@ def test_installed_checkpoint_replaces_state() -> None:
     assert out["compacted"] == meta
     assert (replica.applied.index, replica.checkpoints.index, replica.applied.machine) == (10, 10, fresh)
     core.commit_index = 10
-    core.commit(b"next", time_ms=1)
+    core.commit(b"next", time_ms=4_500)
     effects(replica)
     assert fresh.applied == [(11, 5_000, [b"next"])]
 
@@ -879,7 +889,7 @@ def test_entries_advance_index_and_return_results() -> None:
 def test_it_goes_on_where_the_checkpoint_ends() -> None:
     applied, machine = make_applied(SnapshotMeta(7, 3, MEMBERS, 500))
     applied.apply(frames(8, b"a", time_ms=20, term=5))
-    assert machine.applied == [(8, 500, [b"a"])], "log time never falls"
+    assert machine.applied == [(8, 500, [b"a"])], "log time goes on from the checkpoint"
     assert applied.meta == SnapshotMeta(8, 5, MEMBERS, 500)
 
 

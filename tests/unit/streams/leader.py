@@ -12,6 +12,7 @@ from zcluster.client.kv.blocking import KV
 from zcluster.client.session import is_error, make_error, operation_error
 from zcluster.config import make_settings
 from zcluster.errors import NotSupported
+from zcluster.machines.api import next_log_time
 from zcluster.node.features import machine_for
 from zcluster.node.requests import Reply
 from zcluster.streams import Stream
@@ -19,7 +20,6 @@ from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.feature import FEATURE
 
 START_MS = 1_800_000_000_000
-SESSION = 1 << 32 | 7
 PLACES = count()
 
 
@@ -39,13 +39,17 @@ class Leader(Backend):
         self.place = f"leader {next(PLACES)}"
         self.machine = machine_for(self.settings)
         self.machine.upgrade(version)
+        self.clock_error_s = 0
         self.now = self.applied_index = self.barriers = self._requests = 0
         self.contents: dict[Any, bytes] = {}
         self.replies: dict[int, Any] = {}
         self.kv = KV.from_backend(self)
         self.stream_backend = ClusterStreams(self)
-        self.apply(wire.encode([7, 0, 0, [[wire.OP_REGISTER]]]))
+        self._register()
         self.take_over()
+
+    def _register(self) -> None:
+        (self._session,) = self.apply(wire.encode([7, 0, 0, [[wire.OP_REGISTER]]]))
 
     def stream(self, name: str = "s") -> Stream:
         return Stream(self, name)
@@ -53,6 +57,10 @@ class Leader(Backend):
     @property
     def service(self) -> Any:
         return self.machine.services["streams"]
+
+    @property
+    def wall_ms(self) -> int:
+        return START_MS + self.now // MS + 1000 * self.clock_error_s
 
     def take_over(self) -> None:
         """Continue as a new leader that has restored a checkpoint of the state."""
@@ -66,7 +74,8 @@ class Leader(Backend):
 
     def apply(self, frame: bytes) -> Any:
         self.applied_index += 1
-        (body,) = self.machine.apply(self.applied_index, START_MS + self.now // MS, [frame])
+        log_time_ms = next_log_time(self.machine.sessions.now_ms, self.wall_ms, self.version)
+        (body,) = self.machine.apply(self.applied_index, log_time_ms, [frame])
         created, dropped = self.service.files.take_changes()
         self.contents |= {file: b"".join(parts) for file, parts in created}
         for file in dropped:
@@ -120,7 +129,10 @@ class Leader(Backend):
     # -- Backend ------------------------------------------------------------------------------------------------------
     def run_all(self, ops, size_bytes=0, timeout=0) -> list[Any]:
         frame_id = self.applied_index
-        results = self.apply(wire.encode([SESSION, frame_id, frame_id, ops]))
+        results = self.apply(wire.encode([self._session, frame_id, frame_id, ops]))
+        if self._session not in self.machine.sessions:
+            self._register()
+            return self.run_all(ops)
         self.turn()
         return results
 

@@ -98,7 +98,7 @@ class Scans(dict[tuple[int, int], Scan]):
     def close_idle(self, log_time_ms: int) -> None:
         """Close the scans that have been idle for over IDLE_MS_MAX, and start the idle time of those just used."""
         for name, scan in list(self.items()):
-            if scan.idle_since_ms is None:
+            if scan.idle_since_ms is None or log_time_ms < scan.idle_since_ms:
                 scan.idle_since_ms = log_time_ms
             elif log_time_ms - scan.idle_since_ms > IDLE_MS_MAX:
                 del self[name]

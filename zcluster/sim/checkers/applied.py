@@ -33,6 +33,9 @@ from zcluster.sim.world import Violation
 
 HASH_EVERY: Final = 16
 PUT_OFF_EVERY: Final = 8
+SETBACKS_SINCE: Final = 8
+HELD_MS_MAX: Final = 1_000
+"""From this cluster version on, log time follows a clock that is behind it by more than this."""
 
 SINCE: Final = {
     wire.OP_INCREMENT: 2,
@@ -88,7 +91,7 @@ class Applied(NamedTuple):
             Violation: The model's results differ from the replica's.
         """
         model.understand(self.version, index)
-        model.log_time_ms = self.log_time_ms
+        model.set_time(self.log_time_ms)
         model.apply(index, self.frames, self.results)
 
 
@@ -149,7 +152,8 @@ class AppliedLog:
         Raises:
             Violation: A checked invariant does not hold.
         """
-        if time_ms < self._log_time_ms.get(replica, 0):
+        fall_ms = self._log_time_ms.get(replica, 0) - time_ms
+        if fall_ms > 0 and (version < SETBACKS_SINCE or fall_ms <= HELD_MS_MAX):
             raise Violation("log time", f"{replica} at {index}: {time_ms} after {self._log_time_ms[replica]}")
         self._log_time_ms[replica] = time_ms
         known = self.entries.get(index)
@@ -301,6 +305,10 @@ class FrameModel(ABC):
         """Start another cluster from this state. It must refuse all of `sessions`."""
         self._ended = set(sessions)
         self._sessions = {}
+
+    def set_time(self, log_time_ms: int) -> None:
+        """Take the log time of the next entry."""
+        self.log_time_ms = log_time_ms
 
     def understand(self, version: int, index: Index) -> None:
         """Set the cluster version that is in force from the entry `index` on."""
@@ -494,6 +502,10 @@ class KeyValueModel(FrameModel):
 
     # -- operations ---------------------------------------------------------------------------------------------------
 
+    def set_time(self, log_time_ms: int) -> None:
+        super().set_time(log_time_ms)
+        self.streams.set_time(log_time_ms)
+
     def run(self, index: Index, ops: list[Any], answers: list[Any]) -> None:
         expected: list[Any] = []
         for place, (op, answer) in enumerate(zip(ops, answers, strict=True)):
@@ -523,13 +535,13 @@ class KeyValueModel(FrameModel):
             return [refused.code, answer[1] if type(answer) is list and len(answer) == 2 else "..."]
         finally:
             if self.streams.state is not before or op[0] == stream_model.EXPIRE:
-                self.streams.settle(index, self.log_time_ms)
+                self.streams.settle(index)
 
     def _execute(self, index: Index, op: list[Any], answer: Any = None) -> Any:
         if SINCE.get(op[0], 1) > self.version:
             raise Refused(wire.E_BAD_REQUEST)
         if op[0] in stream_model.OPS:
-            return self.streams.execute(op, self.log_time_ms, answer)
+            return self.streams.execute(op, answer)
         return _EXECUTE[op[0]](self, index, op)
 
     def _put(self, index: Index, op: list[Any]) -> int:

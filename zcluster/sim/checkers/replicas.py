@@ -54,7 +54,7 @@ from zcluster.base.types import (
 from zcluster.consensus import invariants
 from zcluster.consensus.api import AnyMessage, AppendReply, VoteReply, VoteRequest
 from zcluster.consensus.core import LEADER, Core
-from zcluster.sim.checkers.applied import AppliedLog, FrameModel
+from zcluster.sim.checkers.applied import HELD_MS_MAX, SETBACKS_SINCE, AppliedLog, FrameModel
 from zcluster.sim.world import Violation, World
 from zcluster.storage.recover import RecoveredStore
 
@@ -378,12 +378,15 @@ class Checkers:
         self._compare_with_log(index, term)
 
     def _compare_with_log(self, index: Index, term: Term) -> None:
-        """Check that the frames applied at `index`, if any, are those of the entry that was committed there."""
+        """Check that the frames and time applied at `index`, if any, are those of the entry committed there."""
         applied, written = self.applied_log.entries.get(index), self._written.get((index, term))
         if applied is None or written is None:
             return
         if written.kind != KIND_FRAMES or wire.decode_payload(written.data).frames != applied.frames:
             raise Violation("state-machine safety", f"what was applied at {index} is not what the log holds")
+        error_ms = applied.log_time_ms - wire.decode_payload(written.data).log_time_ms
+        if applied.version >= SETBACKS_SINCE and not 0 <= error_ms <= HELD_MS_MAX:
+            raise Violation("log time", f"the time of {index} differs from its leader's clock by {error_ms} ms")
 
     # -- weak durability ----------------------------------------------------------------------------------------------
 

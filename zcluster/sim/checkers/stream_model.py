@@ -42,10 +42,11 @@ class ModelRecord(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """One append: the offset after its records, and the bytes that it counts for."""
+    """One append: the offset after its records, the bytes that it counts for, and its `StreamsModel.steady_ms`."""
 
     end: int
     size_bytes: int
+    steady_ms: int
 
 
 class ModelStream(NamedTuple):
@@ -74,14 +75,15 @@ class ModelStream(NamedTuple):
         """Return the stream with the records below `first` certainly removed, and those below `first_max` perhaps."""
         return self._replace(first=max(self.first, first), first_max=max(self.first_max, first, first_max))
 
-    def retained(self, now_ms: int) -> ModelStream:
+    def retained(self, steady_ms: int) -> ModelStream:
         """Return the stream after its retention has had a chance to remove records."""
         consumed = min(min(self.holds.values(), default=0), self.end) if self.until_consumed else self.end
         if not self.max_age_ms and not self.max_bytes:
             return self.without(consumed, 0) if self.until_consumed else self
         removable = 0
         if self.max_age_ms:
-            removable = bisect_right(self.records, now_ms - self.max_age_ms, key=attrgetter("time_ms"))
+            old_count = bisect_right(self.batches, steady_ms - self.max_age_ms, key=attrgetter("steady_ms"))
+            removable = self.batches[old_count - 1].end if old_count else 0
         if self.max_bytes:
             removable = max(removable, self._end_of_excess())
         return self.without(0, min(removable, consumed))
@@ -116,16 +118,32 @@ class Version(NamedTuple):
 
 
 class StreamsModel:
-    """The present state, and every earlier one."""
+    """The present state, and every earlier one.
+
+    Attributes:
+        steady_ms: The sum of all forward steps of log time. No record may age faster than this.
+        setbacks: The log times that each of its falls has passed over.
+    """
 
     def __init__(self) -> None:
         self.state = State({})
+        self.steady_ms = self._now_ms = 0
+        self.setbacks: tuple[range, ...] = ()
         self._versions = [Version(0, {})]
 
     def copy(self) -> StreamsModel:
         twin = StreamsModel()
         twin.state, twin._versions = self.state, self._versions.copy()
+        twin.steady_ms, twin._now_ms, twin.setbacks = self.steady_ms, self._now_ms, self.setbacks
         return twin
+
+    def set_time(self, now_ms: int) -> None:
+        """Take the log time of the next entry."""
+        if now_ms < self._now_ms:
+            self.setbacks += (range(now_ms + 1, self._now_ms + 1),)
+        else:
+            self.steady_ms += now_ms - self._now_ms
+        self._now_ms = now_ms
 
     def stream(self, name: str) -> ModelStream:
         return self.state.streams.get(name, ABSENT)
@@ -136,7 +154,7 @@ class StreamsModel:
         for since, streams in self._versions[first:]:
             yield max(since, low), streams.get(name, ABSENT)
 
-    def execute(self, op: list[Any], now_ms: int, answer: Any = None) -> Any:
+    def execute(self, op: list[Any], answer: Any = None) -> Any:
         """Return the result of an operation. The machine's `answer` only narrows the bounds of a first offset.
 
         Raises:
@@ -145,10 +163,10 @@ class StreamsModel:
         """
         code, *arguments = op
         if code in (APPEND, APPEND_ALL):
-            offsets = self._append(now_ms, *arguments)
+            offsets = self._append(*arguments)
             return offsets if code == APPEND_ALL else offsets[0]
         if code == CONFIGURE:
-            return self._configure(now_ms, answer, *arguments)
+            return self._configure(answer, *arguments)
         if code == TRIM:
             return self._trim(answer, *arguments)
         if code == DELETE:
@@ -161,9 +179,9 @@ class StreamsModel:
             self.state = self.state._replace(streams_max=arguments[0], disk_is_low=arguments[3])
         return None
 
-    def settle(self, index: Index, now_ms: int) -> None:
+    def settle(self, index: Index) -> None:
         """End an operation or a whole transaction: apply the retention, and let readers see the result."""
-        streams = {name: stream.retained(now_ms) for name, stream in self.state.streams.items()}
+        streams = {name: stream.retained(self.steady_ms) for name, stream in self.state.streams.items()}
         self.state = self.state._replace(streams=streams)
         self._versions.append(Version(index, streams))
 
@@ -177,24 +195,24 @@ class StreamsModel:
             stream = stream._replace(id=state.last_id)
         self.state = state._replace(streams=state.streams | {name: stream})
 
-    def _append(
-        self, now_ms: int, name: str, payload: bytes, count: int, expect: int | None, stream_id: int = 0
-    ) -> list[int]:
+    def _append(self, name: str, payload: bytes, count: int, expect: int | None, stream_id: int = 0) -> list[int]:
         stream = self.stream(name)
         if stream_id not in (0, stream.id) or expect not in (None, stream.end):
             raise Refused(wire.E_CONFLICT)
         if self.state.disk_is_low:
             raise Refused(wire.E_LIMIT)
         keys, values = wire.decode(payload)
-        records = [ModelRecord(key, value, now_ms) for key, value in zip(keys or [None] * count, values, strict=True)]
-        batch = Batch(stream.end + count, len(payload) + BLOCK_OVERHEAD_BYTES)
+        records = [
+            ModelRecord(key, value, self._now_ms) for key, value in zip(keys or [None] * count, values, strict=True)
+        ]
+        batch = Batch(stream.end + count, len(payload) + BLOCK_OVERHEAD_BYTES, self.steady_ms)
         self._store(name, stream._replace(records=(*stream.records, *records), batches=(*stream.batches, batch)))
         return [stream.end, batch.end]
 
-    def _configure(self, now_ms: int, answer: Any, name: str, *retention: Any) -> list[Any]:
+    def _configure(self, answer: Any, name: str, *retention: Any) -> list[Any]:
         fields = ("max_age_ms", "max_bytes", "until_consumed")
         changes = {field: value for field, value in zip(fields, retention, strict=True) if value is not None}
-        self._store(name, self.stream(name)._replace(**changes).retained(now_ms))
+        self._store(name, self.stream(name)._replace(**changes).retained(self.steady_ms))
         told_first, size_bytes = (answer[2], answer[4]) if len(answer) > 4 else (None, None)
         stream = self._narrow(name, told_first)
         retention = stream.max_age_ms, stream.max_bytes, stream.until_consumed

@@ -13,10 +13,8 @@ Once the faults have healed, each reader reads all streams from beginning to end
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from functools import partial
-from operator import attrgetter
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -253,14 +251,16 @@ class StreamReader:
         """
         fetch = read.fetch
         between = self._life.model.streams.between
+        setbacks = self._life.model.streams.setbacks
         may_lag = fetch.wait_ms and fetch.stream_id
         if page.start is None and may_lag:
             may_lag = any(
-                _start(stream, fetch, stream.first_max) is None for _, stream in between(fetch.name, read.floor)
+                None in _starts(stream, fetch, stream.first_max, setbacks)
+                for _, stream in between(fetch.name, read.floor)
             )
         oldest_index = 0 if may_lag else read.floor
         for index, stream in between(fetch.name, oldest_index):
-            if _explains(stream, fetch, page, records):
+            if _explains(stream, fetch, page, records, setbacks):
                 return index
         return None
 
@@ -298,25 +298,42 @@ def _records_of(page: Fetched) -> list[ModelRecord]:
     return [ModelRecord(record.key, record.value, milliseconds_of(record.time)) for record in records]
 
 
-def _explains(stream: ModelStream, fetch: Fetch, page: Fetched, records: list[ModelRecord]) -> bool:
+def _explains(
+    stream: ModelStream, fetch: Fetch, page: Fetched, records: list[ModelRecord], setbacks: tuple[range, ...]
+) -> bool:
     """Return whether this answer is right for this state of the stream."""
     if (page.stream_id, page.end) != (stream.id, stream.end) or not stream.first <= page.first <= stream.first_max:
         return False
-    start = _start(stream, fetch, page.first)
+    start = page.start
+    if start not in _starts(stream, fetch, page.first, setbacks):
+        return False
     if start is None:
-        return page.start is None and not records
+        return not records
     expected = stream.records[start : start + max(len(records), 1)]  # at least one record, if there is one
-    return page.start == start and tuple(records) == expected
+    return tuple(records) == expected
 
 
-def _start(stream: ModelStream, fetch: Fetch, first: int) -> int | None:
-    """Return the offset at which a fetch starts in a stream that begins at `first`, or None if it must be refused."""
+def _starts(stream: ModelStream, fetch: Fetch, first: int, setbacks: tuple[range, ...]) -> set[int | None]:
+    """Return the offsets at which a fetch may start in a stream that begins at `first`. None stands for a refusal."""
+    if fetch.stream_id not in (0, stream.id):
+        return {None}
     if fetch.offset is not None:
-        start = fetch.offset
+        starts = [fetch.offset]
     elif fetch.time_ms is not None:
-        start = bisect_left(stream.records, fetch.time_ms, key=attrgetter("time_ms"))
+        starts = _starts_since(stream, fetch.time_ms, setbacks)
+        if first and any(stream.records[first - 1].time_ms + 1 in passed for passed in setbacks):
+            starts.append(first - 1)  # this removed record may be younger than its time says
     else:
-        start = first
-    if fetch.stream_id in (0, stream.id) and first <= start <= stream.end:
-        return start
-    return None
+        starts = [first]
+    return {start if first <= start <= stream.end else None for start in starts}
+
+
+def _starts_since(stream: ModelStream, time_ms: int, setbacks: tuple[range, ...]) -> list[int]:
+    """Return the first offset of this time or later, and the next ones while a setback puts their times in doubt."""
+    starts = []
+    for offset, record in enumerate(stream.records):
+        if record.time_ms >= time_ms:
+            starts.append(offset)
+            if not any(time_ms in passed and record.time_ms in passed for passed in setbacks):
+                return starts
+    return [*starts, stream.end]
