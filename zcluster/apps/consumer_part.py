@@ -42,7 +42,7 @@ from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import backoff_s
 from zcluster.system import deployments
-from zcluster.system.deployments import ConsumerReport
+from zcluster.system.deployments import ConsumerReport, Deployment
 from zcluster.text.escaping import escape, escape_lines
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ class ConsumerPart(Part):
         self._give_up_at = math.inf
         self._restarts = self._failures = 0
         self._last_error = ""
+        self._warnings: tuple[str, ...] = ()
+        self._deploy_id = host.application_id
         self._interrupted: list[str] = []
         self._processes: OwnProcesses | None = None
         if self._spec is not None:
@@ -137,8 +139,7 @@ class ConsumerPart(Part):
         """
         consumer = self.consumer
         wanted = consumer.options.partitions
-        deployed = () if self._spec is None else deployments.read_valid(self._spec.path)
-        if wanted is None or any(f"consumer {consumer.name}" in one.declared.exclusive() for one in deployed):
+        if wanted is None or self._deployment() is not None:
             return
         try:
             group = self._host.client.stream(consumer.stream).group(consumer.group).info()
@@ -152,16 +153,26 @@ class ConsumerPart(Part):
                 f"these members: {', '.join(group.members)}; stop them, or keep the number"
             )
 
+    def _deployment(self) -> Deployment | None:
+        """Return the cluster's deployment that has this consumer."""
+        deployed = () if self._spec is None else deployments.read_valid(self._spec.path)
+        for deployment in deployed:
+            if f"consumer {self.consumer.name}" in deployment.declared.exclusive():
+                return deployment
+        return None
+
     def _start(self, slot: _Slot) -> None:
         """Start a member in an empty slot, as a process or else as a thread."""
         slot.is_leaving = slot.is_overdue = False
         if self._processes is None:
-            loop = MemberLoop(self._host.client, self.consumer, self._function, partial(self._on_note, slot))
+            loop = MemberLoop(
+                self._host.client, self.consumer, self._function, partial(self._on_note, slot), self._deploy_id
+            )
             slot.life = on_thread(loop.run)
             slot.leave = loop.leave
             slot.interrupt = partial(self._abandon, slot)
         else:
-            request = job_host.Start(self.consumer.name, "member", b"")
+            request = job_host.Start(self.consumer.name, "member", self._deploy_id.encode())
             run = self._processes.submit_lasting(request, lambda data: self._on_note(slot, consuming.decode_note(data)))
             slot.life = run.future
             slot.leave = run.ask_to_end
@@ -171,6 +182,9 @@ class ConsumerPart(Part):
     # -- keeping the members alive ------------------------------------------------------------------------------------
     def run(self) -> None:
         """Keep a member in each slot. Return once all members have ended after `drain` or `stop`."""
+        deployment = self._deployment()
+        if deployment is not None:
+            self._deploy_id = f"{deployment.number}.{deployment.deployed_ms}"
         with self._changed:
             while not self._is_draining or any(slot.life is not None for slot in self._slots):
                 now = monotonic()
@@ -214,6 +228,8 @@ class ConsumerPart(Part):
                 slot.is_open = True
                 slot.name = note.text
                 self.serving.set()
+            elif note.event == "warnings":
+                self._warnings = tuple(note.text.splitlines())
             elif note.event == "problem":
                 if note.text != slot.problem:
                     LOGGER.warning("consumer %s keeps trying: %s", escape(self.consumer.name), escape(note.text))
@@ -320,6 +336,7 @@ class ConsumerPart(Part):
                 failures=self._failures,
                 last_error=self._last_error,
                 problem=next(filter(None, map(self._problem, self._slots)), ""),
+                warnings=self._warnings,
             )
 
     def _problem(self, slot: _Slot) -> str:

@@ -25,8 +25,9 @@ from zcluster.jobs import event_loop, host, stacks
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic_ns
 from zcluster.streams.groups import admin
+from zcluster.streams.groups.attempt import Attempt
 from zcluster.streams.groups.blame import Host, reason_of
-from zcluster.streams.groups.handle import BaseBatch, BaseGroup
+from zcluster.streams.groups.handle import BaseBatch, BaseGroup, begin_attempt, join_deploy, settle_attempt
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import backoff_s
 from zcluster.tasks import interrupt
@@ -48,9 +49,12 @@ LOGGER: Final = logging.getLogger("zcluster.consumers")
 
 
 class Note(msgspec.Struct, array_like=True, frozen=True):
-    """A member's news for its `ConsumerPart`. `text` is its name in the group, a batch's place, or a reason."""
+    """A member's news for its `ConsumerPart`.
 
-    event: Literal["opened", "idle", "began", "returned", "committed", "failed", "problem", "leaving"]
+    `text` is its name in the group, a batch's place, a reason, or the group's warnings with one on each line.
+    """
+
+    event: Literal["opened", "idle", "began", "returned", "committed", "failed", "problem", "warnings", "leaving"]
     text: str = ""
 
 
@@ -58,9 +62,17 @@ decode_note: Final = msgspec.msgpack.Decoder(Note).decode
 
 
 class MemberLoop:
-    """Consumes until `leave` is called. It outlasts outages, and errors of the group and of the function."""
+    """Consumes until `leave` is called. It outlasts outages, and errors of the group and of the function.
 
-    def __init__(self, client: Client, consumer: Consumer, function: Function, tell: Callable[[Note], None]) -> None:
+    Args:
+        deploy_id: the group keeps its warnings and its single records for as long as its members have the same one.
+    """
+
+    def __init__(
+        self, client: Client, consumer: Consumer, function: Function, tell: Callable[[Note], None], deploy_id: str
+    ) -> None:
+        self._deploy_id = deploy_id
+        self._warnings: list[str] | None = None
         self._client = client
         self._consumer = consumer
         self._function = function
@@ -115,7 +127,7 @@ class MemberLoop:
         consumer = self._consumer
         self._group = group = self._client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         with group:
-            self._tell(Note("opened", group._member.consumer))
+            self._tell(Note("opened", join_deploy(group, self._deploy_id, self._report_warnings)))
             while not self._leaving.is_set():
                 try:
                     batch = group.next(IDLE_S)
@@ -123,18 +135,23 @@ class MemberLoop:
                     self._tell(Note("idle"))
                     batch = group.next()
                 if not self._leaving.is_set():
-                    with connection_care(is_async=False), self._attempt(batch):
-                        _check_result(self._function, self._function(batch))
-                        while self._should_commit(batch):
-                            with self._outlasting_outage(batch):
-                                batch.commit()
+                    self._handle(batch)
+
+    def _handle(self, batch: BaseBatch[Any]) -> None:
+        with self._attempt(batch) as attempt:
+            with self._calling(batch, attempt), connection_care(is_async=False):
+                _check_result(self._function, self._function(batch))
+            while not interrupt.requested:
+                with _ignoring_outage():
+                    settle_attempt(batch)
+                    break
 
     async def _consume_async(self) -> None:
         """Like `_consume`, for an `async def`."""
         consumer, client = self._consumer, self._client.aio
         self._group = group = client.stream(consumer.stream).group(consumer.group, **consumer.options._asdict())
         async with group:
-            self._tell(Note("opened", group._member.consumer))
+            self._tell(Note("opened", join_deploy(group, self._deploy_id, self._report_warnings)))
             while not self._leaving.is_set():
                 try:
                     batch = await group.next(IDLE_S)
@@ -142,64 +159,84 @@ class MemberLoop:
                     self._tell(Note("idle"))
                     batch = await group.next()
                 if not self._leaving.is_set():
-                    with connection_care(is_async=True), self._attempt(batch):
-                        await self._function(batch)
-                        while self._should_commit(batch):
-                            with self._outlasting_outage(batch):
-                                await batch.commit()
+                    await self._handle_async(batch)
 
-    def _should_commit(self, batch: BaseBatch[Any]) -> bool:
-        """Return whether to commit a batch whose function has returned; not if its transaction has failed."""
-        if liveness.forks != self._forks:
-            exit_fork()
-        batch._may_reopen = False
-        batch._loop = None  # a loop over the batch that the function left early must not hold up the commit
-        return not (batch._delivery.committed or batch._delivery.error is not None or interrupt.requested)
+    async def _handle_async(self, batch: BaseBatch[Any]) -> None:
+        with self._attempt(batch) as attempt:
+            with self._calling(batch, attempt), connection_care(is_async=True):
+                await self._function(batch)
+            while not interrupt.requested:
+                with _ignoring_outage():
+                    await settle_attempt(batch)
+                    break
 
     @contextmanager
-    def _outlasting_outage(self, batch: BaseBatch[Any]) -> Iterator[None]:
-        """Let a commit be repeated after an outage, so that the function's work is not. That is outside the timeout."""
-        self._tell(Note("returned"))
+    def _attempt(self, batch: BaseBatch[Any]) -> Iterator[Attempt]:
+        """Report a batch and its outcome. Only an interruption escapes."""
+        attempt = begin_attempt(batch)
+        began = monotonic_ns()
+        self._errors = 0
+        self._tell(Note("began", _place(batch)))
         try:
-            yield
-        except Error as error:
-            if not (is_outage(error) or isinstance(error, Unknown)):
-                raise
-            batch._delivery.error = None
-
-    @contextmanager
-    def _attempt(self, batch: BaseBatch[Any]) -> Iterator[None]:
-        """Report a batch and its outcome, and give the group the reason of a failure. Only an interruption escapes."""
-        delivery, began, self._errors = batch._delivery, monotonic_ns(), 0
-        place = f"offset {batch[0].offset} of partition {batch.partition}"
-        self._tell(Note("began", place))
-        batch._may_reopen = True
-        has_raised = False
-        try:
-            yield
+            yield attempt
         except BaseException as error:
-            if liveness.forks != self._forks:
-                exit_fork(error)
-            has_raised = True
-            batch._may_reopen = False
-            delivery.error = error if isinstance(error, Exception) else RuntimeError(f"the function raised {error!r}")
-            if not isinstance(error, LeaseExpired) and not interrupt.requested:
-                self._log(f"has failed at {place}", error)
-            elif interrupt.requested and not delivery.committed:
-                self._log(f"is interrupted at {place}", error)
+            self._fail(batch, attempt, error)
         if interrupt.requested:
             is_overdue = 0 < self._consumer.timeout <= monotonic_ns() - began
             overdue = RuntimeError(f"the batch took more than {self._consumer.timeout / SECOND:g} s")
-            delivery.error = overdue if is_overdue else KeyboardInterrupt()  # the latter uses up no attempt
+            attempt.close(overdue if is_overdue else KeyboardInterrupt())  # the latter uses up no attempt
             raise interrupt.Interrupted
-        if delivery.committed and not has_raised:
+        if attempt.error is None:
             self._tell(Note("committed"))
         else:
-            self._tell(Note("failed", reason_of(delivery.error)))
+            self._tell(Note("failed", reason_of(attempt.error)))
+
+    @contextmanager
+    def _calling(self, batch: BaseBatch[Any], attempt: Attempt) -> Iterator[None]:
+        """Surround the function, and close the attempt with its outcome. What follows is outside the timeout."""
+        try:
+            yield
+        except BaseException as error:
+            self._fail(batch, attempt, error)
+        else:
+            if liveness.forks != self._forks:
+                exit_fork()
+            attempt.close(None)
+        if not interrupt.requested:
+            self._tell(Note("returned"))
+
+    def _fail(self, batch: BaseBatch[Any], attempt: Attempt, error: BaseException) -> None:
+        """Give the group the reason of a failure, and log it."""
+        if liveness.forks != self._forks:
+            exit_fork(error)
+        attempt.close(error if isinstance(error, Exception) else RuntimeError(f"the function raised {error!r}"))
+        if not isinstance(error, LeaseExpired) and not interrupt.requested:
+            self._log(f"has failed at {_place(batch)}", error)
+        elif interrupt.requested and not attempt.is_committed:
+            self._log(f"is interrupted at {_place(batch)}", error)
+
+    def _report_warnings(self, warnings: list[str]) -> None:
+        if warnings != self._warnings:
+            self._warnings = warnings
+            self._tell(Note("warnings", "\n".join(map(escape, warnings))))
 
     def _log(self, outcome: str, error: BaseException) -> None:
         trace = stacks.without_own_frames("".join(traceback.format_exception(error)))
         LOGGER.warning("consumer %s %s\n%s", escape(self._consumer.name), outcome, escape_lines(trace.rstrip()))
+
+
+def _place(batch: BaseBatch[Any]) -> str:
+    return f"offset {batch[0].offset} of partition {batch.partition}"
+
+
+@contextmanager
+def _ignoring_outage() -> Iterator[None]:
+    """Let a commit be repeated after an outage, so that the function's work is not."""
+    try:
+        yield
+    except Error as error:
+        if not (is_outage(error) or isinstance(error, Unknown)):
+            raise
 
 
 def _check_result(function: Function, result: object) -> None:
@@ -227,7 +264,8 @@ def serve(store: bytes, consumer: Consumer, function: Function | str, set_up: Ca
         requests = host.requests(connection)
         if (start := next(requests, None)) is None:
             return
-        loop = MemberLoop(client, consumer, function, partial(_send_note, connection, start.id))
+        tell = partial(_send_note, connection, start.id)
+        loop = MemberLoop(client, consumer, function, tell, deploy_id=start.claim.decode())
         threading.Thread(target=_leave_on_request, args=(requests, loop), name="zcluster-member", daemon=True).start()
         loop.run()
         with suppress(ConnectionError):

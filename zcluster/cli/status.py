@@ -269,6 +269,8 @@ def footer(status: Status, command: str) -> list[str]:
     lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)
+    for consumer in status.consumers:
+        lines += [f"Consumer: {warning}" for warning in consumer.warnings]
     lines += job_lines(status)
     lines += quorum_lines(status)
     lines += network_lines(status)

@@ -133,6 +133,7 @@ def _describe_consumer(
         restarts=report.restarts,
         dead_letters=report.dead_letters,
         dead_letter_count=dead_letter_count,
+        warnings=list(report.warnings),
     )
 
 

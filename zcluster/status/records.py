@@ -201,6 +201,7 @@ class ConsumerStatus(Struct, kw_only=True):
         errors: the batches that were not committed.
         dead_letter_count: the records that the stream `dead_letters` holds now; None if the consumer has no such
             stream, or the store does not answer.
+        warnings: why it gets single records, and the offsets that it has committed before a failure, since its deploy.
     """
 
     name: str
@@ -217,6 +218,7 @@ class ConsumerStatus(Struct, kw_only=True):
     restarts: int
     dead_letters: str | None = None
     dead_letter_count: int | None = None
+    warnings: list[str] = []
 
 
 class Capacity(Struct, frozen=True):

@@ -46,6 +46,7 @@ class ConsumerReport(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0  # batches that were not committed
     last_error: str = ""
     problem: str = ""  # why it makes no progress, other than a blocking record
+    warnings: tuple[str, ...] = ()  # about its commits since the deploy
 
     @property
     def name(self) -> str:

@@ -142,6 +142,43 @@ def test_consumers_are_deployed_replaced_and_undeployed(client: Client, tmp_path
     assert client.stream("orders").group("billing").lag() == 1
 
 
+OVER_A_COPY = """
+import os
+import zcluster
+
+@zcluster.consumer("orders", group="billing")
+def bill(batch):
+    for record in list(batch):
+        if record.value == b"crash":
+            os._exit(7)
+        with batch.transaction() as step:
+            step.put(f"applied/{record.offset}", b"%d" % len(batch))
+"""
+
+
+def test_warnings_and_single_records_outlast_a_restart_but_not_a_deploy(client: Client) -> None:
+    def size_of_next_batch() -> bytes | None:
+        key = f"applied/{client.stream('orders').append_all([b''] * 3)[-1]}"
+        until(lambda: client.kv.get(key) and not client.stream("orders").group("billing").lag())
+        return client.kv.get(key)
+
+    Path("copying.py").write_text(OVER_A_COPY)
+    client.stream("orders").append_all([b"", b"crash"])
+    z("deploy", "copying")
+    until(lambda: "committed offsets 0 to 1 of partition 0 before its member died" in z("status").stdout)
+    assert "committed offsets 0 to 1" in z("logs", "jobs").stdout
+    assert size_of_next_batch() == b"3"
+
+    z("restart", "jobs")
+    assert size_of_next_batch() == b"1"
+    until(lambda: len(consumer("billing")["warnings"]) == 2)
+    assert "one record at a time until the next deploy" in z("apps").stdout
+
+    z("deploy", "copying")
+    assert consumer("billing")["warnings"] == []
+    assert size_of_next_batch() == b"3"
+
+
 PICKY = """
 import os
 import zcluster

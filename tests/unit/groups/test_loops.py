@@ -37,7 +37,7 @@ def billed(client):
     return [int(client.kv.get(f"billed/{offset}") or 0) for offset in range(5)]
 
 
-def deploy(client, function):
+def deploy(client, function, deploy_id="first"):
     """Run a function as a deployed consumer until the group has no lag. Return the reasons of its failures."""
     consumer = declaration_of(zcluster.consumer("orders", group="billing", attempts=2, dead_letters="dead")(function))
     failures = []
@@ -48,7 +48,7 @@ def deploy(client, function):
         if note.event in ("committed", "idle") and not client.stream("orders").group("billing").lag():
             loop.leave()
 
-    loop = MemberLoop(client, consumer, function, tell)
+    loop = MemberLoop(client, consumer, function, tell, deploy_id)
     loop.run()
     return failures
 
@@ -97,14 +97,71 @@ def test_a_failure_in_a_loop_over_a_copy_skips_no_record(client):
     assert client.stream("dead").info().end == 1
 
 
-def test_an_exception_after_the_commit_is_reported(client):
+def test_an_exception_after_the_transaction_is_reported(client, caplog):
     def consume(batch):
-        batch.commit()
+        bill(batch, batch[0])
         if batch[0].offset == 0:
             client.stream("orders").append(b"")
             raise ValueError("late")
 
     assert deploy(client, consume) == ["ValueError: late"]
+    assert "committed offsets 0 to 4 of partition 0 before its function failed with ValueError: late" in caplog.text
+    assert billed(client)[0] == 1
+
+
+def test_single_records_last_until_the_next_deploy(client):
+    def first_size(deploy_id):
+        sizes = []
+        client.stream("orders").group("billing").seek("start")
+        deploy(client, lambda batch: sizes.append(len(batch)), deploy_id)
+        return sizes[0]
+
+    deploy(client, lambda batch: [bill(batch, record) for record in batch[:]])
+    assert (first_size("first"), first_size("second")) == (1, 5)
+
+
+def test_two_transactions_for_a_single_record_are_both_applied(client):
+    def consume(batch):
+        for record in batch:
+            bill(batch, record)
+            bill(batch, record)
+
+    deploy(client, consume)
+    assert billed(client) == [2] * 5
+
+
+def test_a_conflict_in_a_later_transaction_is_raised_and_repeats_nothing(client, caplog):
+    def consume(batch):
+        for record in list(batch):
+            with pytest.raises(zcluster.Conflict), batch.transaction() as step:
+                step.compare("absent", b"present")
+            bill(batch, record)
+
+    assert deploy(client, consume) == []
+    assert billed(client) == [1] * 5
+    assert "committed offsets" not in caplog.text
+
+
+def test_transactions_that_always_overlap_use_up_the_attempts(client):
+    def consume(batch):
+        with batch.transaction():
+            if batch[0].offset == 0:
+                bill(batch, batch[0])
+
+    assert len(deploy(client, consume)) == 3
+    assert client.stream("dead").info().end == 1
+
+
+def test_retention_keeps_a_batch_until_its_function_has_returned(client):
+    log = client.kv.store.logs["orders"]
+    seen = []
+
+    def consume(batch):
+        bill(batch, batch[0])
+        seen.append(log.holds["billing", 0])
+
+    assert deploy(client, consume) == []
+    assert (seen, log.holds["billing", 0]) == ([0], 5)
 
 
 def test_a_member_that_is_refused_has_written_nothing_and_used_no_attempt(client):

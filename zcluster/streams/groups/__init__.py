@@ -8,6 +8,7 @@ own. See docs/consumer-groups.md.
     partition    one held partition: its buffered records, attempts and next position    pure
     balance      which partitions a member takes and gives up                            pure
     info         the summary for users, the command line and the metrics                 pure
+    warnings     the texts about single records and doubtful commits                     pure
     blame        whether an uncommitted batch is its records' fault
     letters      dead letters that wait in the store for room in the streams             steps
     admin        creating, repartitioning, seeking, describing and deleting a group      steps
@@ -16,6 +17,7 @@ own. See docs/consumer-groups.md.
     rest         the notices that wake an idle member
     member       joining, fetching, handing out batches and committing them              steps
     replaying    a member that also hands out replayed letters                           steps
+    attempt      the commits and transactions of one call of a deployed consumer         steps
     handle       options, and the parts of the handles that never wait
     blocking     Group and Batch
     aio          AsyncGroup and AsyncBatch

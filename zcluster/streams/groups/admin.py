@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput
@@ -24,6 +25,7 @@ from zcluster.streams.groups.blame import Host
 from zcluster.streams.groups.info import GroupInfo, describe
 from zcluster.streams.groups.layout import (
     ROOT,
+    Doubt,
     GroupState,
     Keys,
     Position,
@@ -33,6 +35,7 @@ from zcluster.streams.groups.layout import (
     split,
     stream_prefix,
 )
+from zcluster.streams.groups.warnings import MEMBER_LOST, describe_doubt
 from zcluster.streams.records import StreamInfo, compacted
 
 SeekTarget = int | datetime | Literal["start", "end"]
@@ -63,7 +66,15 @@ def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> St
             return state
         else:
             _check_stopped(state, f"change its partitions from {state.settings.partitions} to {partitions}")
+            _log_unconfirmed(state)
             yield from _replace(backend, state, state.repartitioned(partitions or 1, random_number()))
+
+
+def _log_unconfirmed(state: GroupState) -> None:
+    """Name the unconfirmed commits in positions that no member will take again."""
+    for number, position in enumerate(state.positions):
+        if position.unconfirmed is not None:
+            LOGGER.warning("%s", describe_doubt(state.keys, number, Doubt("", *position.unconfirmed, MEMBER_LOST)))
 
 
 def _existing_stream(backend: StreamBackend, keys: Keys) -> Steps[StreamInfo]:

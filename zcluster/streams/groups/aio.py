@@ -72,7 +72,11 @@ class AsyncBatch(BaseBatch["AsyncGroup"]):
     @asynccontextmanager
     async def transaction(self, timeout: float = 10) -> AsyncIterator[AsyncTransaction]:
         """See Batch.transaction. Use it with `async with`."""
-        with self._committing(timeout) as commit:
+        with self._transacting(timeout):
+            if self._attempt is None:
+                commit = self._member.begin(self._delivery)
+            else:
+                commit = await self._group._run(self._attempt.begin())
             yield commit.transaction
             await self._group._run(self._finish(commit, timeout))
 

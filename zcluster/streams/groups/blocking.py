@@ -44,7 +44,8 @@ class Batch(BaseBatch["Group"]):
     def commit(self, timeout: float = 10) -> None:
         """Mark the records as processed. Does nothing if the batch is already committed.
 
-        Inside a loop over the batch, only the call at its last record commits.
+        In a deployed consumer, it takes effect when the function returns. Elsewhere, inside a loop over the batch, only
+        the call at its last record commits.
 
         Raises:
             LeaseExpired: Another member has taken the partition.
@@ -66,7 +67,11 @@ class Batch(BaseBatch["Group"]):
             Conflict: A comparison that the block added does not hold.
             InvalidInput: The call is inside a loop over the batch. Its records then come again one at a time.
         """
-        with self._committing(timeout) as commit:
+        with self._transacting(timeout):
+            if self._attempt is None:
+                commit = self._member.begin(self._delivery)
+            else:
+                commit = self._group._run(self._attempt.begin())
             yield commit.transaction
             self._group._run(self._finish(commit, timeout))
 

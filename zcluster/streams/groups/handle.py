@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.requests import timeout_ns
-from zcluster.coordination.steps import Steps
+from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.errors import Closed, InvalidInput, WrongType
 from zcluster.streams.arguments import checked_name, checked_number, checked_start
 from zcluster.streams.groups.admin import SeekTarget
+from zcluster.streams.groups.attempt import Attempt
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Commit, Delivery, Member, Options
 from zcluster.streams.groups.replay import Replayed, Replayer
@@ -109,9 +110,6 @@ def _iterate(records: Iterator[Record]) -> Generator[Record, None, None]:
 class BaseBatch(Sequence[Record], Generic[G]):
     """The records of a `Batch` or an `AsyncBatch`."""
 
-    _may_reopen = False
-    """The caller commits the batch once the consumer's function has returned; see `Member.reopen`."""
-
     def __init__(self, group: G, delivery: Delivery) -> None:
         self._group = group
         self._member = delivery.member
@@ -122,6 +120,7 @@ class BaseBatch(Sequence[Record], Generic[G]):
         self._loop: _Loop | None = None  # the latest one
         self._loop_around: _Loop | None = None  # had records left when the latest transaction began
         self._is_refused = False
+        self._attempt: Attempt | None = None
 
     @property
     def partition(self) -> int:
@@ -151,6 +150,9 @@ class BaseBatch(Sequence[Record], Generic[G]):
 
     def _is_commit_due(self) -> bool:
         """Return whether `commit` has something to do. Inside a loop over the batch, it waits for the last record."""
+        if self._attempt is not None:
+            self._attempt.request_commit()
+            return False
         if self._delivery.committed:
             return False
         if self._loop is not None and self._loop.has_records_left:
@@ -159,26 +161,32 @@ class BaseBatch(Sequence[Record], Generic[G]):
         return True
 
     @contextmanager
-    def _committing(self, timeout: float) -> Iterator[Commit]:
-        """Begin a commit, and remember why it fails. The batch stays outstanding, so the consumer may try another."""
+    def _transacting(self, timeout: float) -> Iterator[None]:
+        """Surround a transaction, and remember why it fails. The batch stays outstanding, so another may follow."""
         timeout_ns(timeout)
-        delivery = self._delivery
-        if delivery.committed and self._may_reopen and len(self) > 1:
-            self._member.reopen(delivery)
-        commit = self._member.begin(delivery, keeps_open=delivery.is_reopened and self._may_reopen)
         self._loop_around = None
         if self._loop is not None and self._loop.has_records_left:
             self._loop_around = self._loop
+        if self._attempt is not None:
+            with self._attempt.transacting():
+                yield
+            return
         try:
-            yield commit
+            yield
         except BaseException as error:
-            delivery.error = error
+            self._delivery.error = error
             raise
 
     def _finish(self, commit: Commit, timeout: float) -> Steps[None]:
         """Send a transaction, unless it would commit records that a loop around it has not reached."""
         loop = self._loop_around
-        if loop is not None and loop is self._loop and loop.is_running and not self._delivery.is_reopened:
+        is_inside_loop = loop is not None and loop is self._loop and loop.is_running
+        if self._attempt is not None:
+            self._attempt.check_running()
+            if is_inside_loop:
+                self._attempt.divide()
+            return self._attempt.finish(commit, timeout)
+        if is_inside_loop:
             self._member.split(self._delivery)
             self._is_refused = True
         if self._is_refused:  # also at the last record, in case the consumer has caught the earlier refusals
@@ -254,3 +262,23 @@ class BaseGroup:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} of stream {self._stream.name!r}>"
+
+
+def begin_attempt(batch: BaseBatch[Any]) -> Attempt:
+    """Put a batch under the rules for a deployed consumer, for one call of its function."""
+    batch._attempt = Attempt(batch._delivery)
+    return batch._attempt
+
+
+def settle_attempt(batch: BaseBatch[Any]) -> Any:
+    """Carry out `Attempt.settle`. The result for an `AsyncBatch` must be awaited."""
+    assert batch._attempt is not None
+    return batch._group._run(batch._attempt.settle(CALL_S))
+
+
+def join_deploy(group: BaseGroup, deploy_id: str, on_warnings: Callable[[list[str]], None]) -> str:
+    """Make a group's member part of a deploy (see `Member`), and return its name in the group's keys."""
+    member = group._own_member()
+    member.deploy_id = deploy_id
+    member.on_warnings = on_warnings
+    return member.consumer

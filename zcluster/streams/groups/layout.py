@@ -8,6 +8,8 @@
                                   returned/N     the latest Holder that has stalled in partition N and run again
                                   joined         the id of the member that joined last
                                   letters/NAME   empty; the group has sent dead letters to the stream of this name
+                                  single         the id of the deploy whose members hand out single records
+                                  doubt/N        Doubt about the commits of partition N
                                   replay         Replay, once dead letters have been given back to the group
                                   replays/...    the keys above, for the group's progress in its replay stream
 
@@ -87,6 +89,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
         setbacks: How often the next records were not committed without that counting as an attempt.
         timed_out: One of these was a timeout, so further timeouts count.
         retry_ms: The time of day at which the pause after the last failure ends.
+        unconfirmed: The first and last offset of a committed batch whose deployed function has not returned yet.
 
     The fields from `holder` on are optional: earlier releases neither write nor keep them.
     """
@@ -107,6 +110,7 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     setbacks: int = 0
     timed_out: bool = False
     retry_ms: int = 0
+    unconfirmed: tuple[int, int] | None = None
 
     @property
     def attempts(self) -> int:
@@ -139,6 +143,29 @@ class SlowBatch(msgspec.Struct, frozen=True):
     def fence(self, keys: Keys) -> dict[str, bytes | None]:
         """Return the keys and the values that they must still have for this notice to count."""
         return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
+
+
+class Doubt(msgspec.Struct, frozen=True):
+    """Batches that a deployed consumer has committed, but may not have handled in full.
+
+    Attributes:
+        deploy_id: The doubt is reported until another deploy follows this one.
+        first, last: The offsets between which the batches lie.
+        reason: That of the latest batch.
+    """
+
+    deploy_id: str
+    first: int
+    last: int
+    reason: str
+    batches: int = 1
+
+    def added_to(self, earlier: Doubt | None) -> Doubt:
+        if earlier is None:
+            return self
+        first = min(self.first, earlier.first)
+        last = max(self.last, earlier.last)
+        return Doubt(self.deploy_id, first, last, self.reason, self.batches + earlier.batches)
 
 
 class Replay(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -179,6 +206,7 @@ class Keys:
         self.settings = self.prefix + "settings"
         self.joined = self.prefix + "joined"
         self.replay = self.prefix + "replay"
+        self.single = self.prefix + "single"
 
     @cached_property
     def replays(self) -> Keys:
@@ -196,6 +224,9 @@ class Keys:
 
     def holder(self, partition: int) -> str:
         return f"{self.prefix}holder/{partition}"
+
+    def doubt(self, partition: int) -> str:
+        return f"{self.prefix}doubt/{partition}"
 
     def returned(self, partition: int) -> str:
         return f"{self.prefix}returned/{partition}"
@@ -271,6 +302,21 @@ class GroupState:
         if not self.replay.is_pending or self.keys.replays.settings not in self.values:
             return 0
         return max(0, self.replay.end - self.replays.done)
+
+    def has_single_records(self, deploy_id: str) -> bool:
+        """Whether the members of this deploy hand out one record at a time."""
+        return self._decode(self.keys.single, str) == deploy_id
+
+    def doubts(self, deploy_id: str) -> dict[int, Doubt]:
+        """Return the doubts of this deploy, by partition."""
+        doubts = {}
+        prefix = self.keys.prefix + "doubt/"
+        for key in self.values:
+            number = key.removeprefix(prefix)
+            doubt = self._decode(key, Doubt) if number.isdecimal() else None
+            if doubt is not None and doubt.deploy_id == deploy_id:
+                doubts[int(number)] = doubt
+        return doubts
 
     def slow_batch(self, member_id: int) -> SlowBatch | None:
         """The slow batch that this member is still working on, if any."""

@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -46,6 +47,7 @@ from zcluster.streams.groups import admin, letters, origins
 from zcluster.streams.groups.balance import Balancer
 from zcluster.streams.groups.blame import Cause, Host, cause_of, reason_of
 from zcluster.streams.groups.layout import (
+    Doubt,
     GroupState,
     Holder,
     Keys,
@@ -58,8 +60,10 @@ from zcluster.streams.groups.layout import (
 )
 from zcluster.streams.groups.partition import UNKNOWN, Partition, backoff_s, pause_s
 from zcluster.streams.groups.rest import Bell, Rest, ThreadBell
+from zcluster.streams.groups.warnings import MEMBER_LOST, SINGLE_RECORDS, describe_doubt, list_warnings
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
+from zcluster.text.escaping import escape
 
 REFRESH_S: Final = 0.5
 SLOW_S: Final = 1.0
@@ -103,7 +107,6 @@ class Delivery:
         lost: A commit has shown that the member lost the partition.
         is_split: The consumer commits record by record. Unless the batch is committed, it comes again in single
             records, and uses no attempt.
-        is_reopened: Its first transaction has committed it, and further ones have taken that back; see `reopen`.
     """
 
     member: Member
@@ -120,7 +123,6 @@ class Delivery:
     committed: bool = False
     lost: bool = False
     is_split: bool = False
-    is_reopened: bool = False
 
 
 class Commit(NamedTuple):
@@ -139,6 +141,8 @@ class Member:
     Attributes:
         bell: Ends the member's sleep. It must suit the driver of the recipes; the default is for threads.
         rests: Counts the rests that have begun. There is no outstanding batch at the start of one.
+        deploy_id: Names the deploy that has started this member, or is empty.
+        on_warnings: Is called with the deploy's warnings whenever the member has read the group's keys.
     """
 
     def __init__(
@@ -152,6 +156,8 @@ class Member:
     ) -> None:
         self.bell = bell or ThreadBell()
         self.rests = 0
+        self.deploy_id = ""
+        self.on_warnings: Callable[[list[str]], None] = lambda warnings: None
         self._client = client
         self._keys = keys
         self._options = options
@@ -480,6 +486,8 @@ class Member:
         forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in self._held]
         if not (yield from self._take(state, forgotten + plan.take)):
             return False
+        if (yield from self._doubt_unconfirmed()):
+            return False
         yield from self._release([self._held[number] for number in plan.give_up])
         yield from self._store(
             {held: held.current() for held in self._held.values() if held.current().offset > held.position.offset}
@@ -494,9 +502,13 @@ class Member:
         return True
 
     def _adopt(self, state: GroupState) -> None:
-        """Forget the partitions whose keys differ from what this member has written."""
+        """Forget the partitions whose keys differ from what this member has written, and follow the warnings."""
         self._forget(held for held in self._held.values() if not self._is_intact(held, state))
         self._state = state
+        if self.deploy_id:
+            if state.has_single_records(self.deploy_id):
+                self._use_single_records()
+            self.on_warnings(list_warnings(state, self.deploy_id))
 
     def _deletion_error(self) -> Steps[Error]:
         """Return the error for a group that is gone: Compacted if its stream was deleted, and else Conflict."""
@@ -581,7 +593,7 @@ class Member:
                 if delivery is not None:
                     delivery.error = delivery.error or error
                     has_failed = delivery.error is not None and cause_of(delivery.error) is not Cause.INTERRUPT
-                    if has_failed or delivery.is_reopened:
+                    if has_failed:
                         with suppress(LimitReached):
                             yield from self._settle()
                 if lease is not None:
@@ -596,18 +608,15 @@ class Member:
                 yield lambda kv, seconds: lease.revoke(timeout=min(seconds, lease.ttl))
 
     # -- the outcome of a batch ---------------------------------------------------------------------------------------
-    def begin(self, delivery: Delivery, *, keeps_open: bool = False) -> Commit:
-        """Start a transaction that commits the batch, or with `keeps_open` stores the position before it.
+    def begin(self, delivery: Delivery, position: Position | None = None) -> Commit:
+        """Start a transaction that stores `position`. By default it commits the batch.
 
         Raises:
             InvalidInput: The batch is committed already, or was given up for the next one or by closing the group.
             LeaseExpired: The member has lost the batch's partition.
         """
         self._check_outstanding(delivery)
-        position = delivery.target
-        if keeps_open:
-            self._last_turn += 1  # the stored value tells whether this very transaction was applied
-            position = replace(delivery.start, turn=self._last_turn)
+        position = position or delivery.target
         transaction = self._fenced([delivery.partition])
         return Commit(transaction, self._put_position(transaction, delivery.partition, position), position)
 
@@ -615,22 +624,15 @@ class Member:
         """Hand out single records from now on, because the consumer treats a commit as that of one record."""
         delivery.is_split = True
         if self._options.batch_size > 1:
-            self._options = self._options._replace(batch_size=1)
+            self._use_single_records()
             LOGGER.warning(
                 "%s: the consumer commits inside its loop over a batch, so this member now gives it one record at a "
                 "time. Put the loop inside one batch.transaction(), or set batch_size=1",
                 self._keys,
             )
 
-    def reopen(self, delivery: Delivery) -> None:
-        """Let a committed batch take further transactions, which store the position before it until it is committed.
-
-        If the consumer fails meanwhile, the writes so far are repeated, rather than the other records skipped.
-        """
-        self.split(delivery)
-        delivery.committed = False
-        delivery.is_reopened = True
-        self._outstanding = delivery
+    def _use_single_records(self) -> None:
+        self._options = self._options._replace(batch_size=1)
 
     def _check_outstanding(self, delivery: Delivery) -> None:
         """Raise InvalidInput if a batch is committed or given up, and LeaseExpired if its partition is lost."""
@@ -649,7 +651,16 @@ class Member:
             raise self._lost(delivery)
 
     def finish(self, delivery: Delivery, commit: Commit, timeout: float) -> Steps[None]:
-        """Send the transaction of a batch, unless the consumer has done so, and move on if it commits the batch.
+        """Commit a batch with `send`, and move on."""
+        yield from self.send(delivery, commit, timeout)
+        delivery.committed = True
+        self._errors = 0
+        delivery.partition.move_to(delivery.target, encode(delivery.target))
+        if self._outstanding is delivery:
+            self._outstanding = None
+
+    def send(self, delivery: Delivery, commit: Commit, timeout: float) -> Steps[None]:
+        """Send a transaction from `begin`, unless the consumer has done so.
 
         The errors of `Transaction.commit` are passed on.
 
@@ -671,21 +682,13 @@ class Member:
             applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
         if not applied:
             yield from self._explain_refusal(delivery, commit)
-        if commit.position is not delivery.target:
-            delivery.partition.stored = encode(commit.position)
-            delivery.error = None
-            return
-        delivery.committed = True
-        self._errors = 0
-        delivery.partition.move_to(delivery.target, encode(delivery.target))
-        if self._outstanding is delivery:
-            self._outstanding = None
 
     def _explain_refusal(self, delivery: Delivery, commit: Commit) -> Steps[None]:
         """Raise the reason why a commit was not applied. Return if an earlier one, of unknown outcome, was."""
         partition = delivery.partition
         state = yield from admin.read_state(self._keys)
-        if state.values.get(self._keys.position(partition.number)) == encode(commit.position):
+        stored = state.values.get(self._keys.position(partition.number))
+        if stored == encode(commit.position) and stored != partition.stored:
             return
         if self._holds(partition) and state.matches(self._fence([partition])):
             raise Conflict(
@@ -715,9 +718,6 @@ class Member:
         partition = delivery.partition
         if delivery.is_split:
             self._outstanding = None
-            if delivery.is_reopened:
-                yield from self._store({partition: delivery.start})
-                self._forget([partition])  # its buffer lacks the batch's records
             return
         cause = cause_of(delivery.error)
         reason = reason_of(delivery.error)
@@ -754,6 +754,101 @@ class Member:
                 raise
             return False
         return True
+
+    # -- unconfirmed commits; see `attempt` ---------------------------------------------------------------------------
+    def take_back(self, delivery: Delivery) -> Steps[bool]:
+        """Store the position before a batch, and give the whole group single records. Safe to repeat.
+
+        Return whether the batch was certainly committed. A commit that is still under way can no longer apply.
+
+        Raises:
+            LeaseExpired: The member has lost the partition.
+        """
+        partition = delivery.partition
+        turn = delivery.target.turn + 1  # makes the position differ from all that a commit has compared
+        position = replace(delivery.start, offset=delivery.records[0].offset, turn=turn)
+        committed = encode(delivery.target)
+        notes = {}
+        if self._options.batch_size > 1:
+            notes[(self._keys.owner or self._keys).single] = encode(self.deploy_id)
+        found = yield from self._swap(partition, [partition.stored, committed], position, notes)
+        if found is None:
+            raise self._lost(delivery)
+        was_committed = delivery.committed or found == committed
+        if delivery.committed:
+            partition.pending[:0] = delivery.records
+        partition.turn = turn
+        self._last_turn = max(self._last_turn, turn)
+        delivery.committed = False
+        delivery.is_split = len(delivery.records) > 1
+        self._outstanding = delivery
+        if self._options.batch_size > 1:
+            self._use_single_records()
+            self._refresh_at = -math.inf
+            LOGGER.warning("%s %s", self._keys, SINGLE_RECORDS)
+        return was_committed
+
+    def confirm(self, delivery: Delivery, reason_to_doubt: str) -> Steps[None]:
+        """Store that the function of a committed batch has ended. Safe to repeat."""
+        partition = delivery.partition
+        if reason_to_doubt:
+            doubt = Doubt(self.deploy_id, delivery.records[0].offset, delivery.records[-1].offset, reason_to_doubt)
+            yield from self._store_doubt(partition, doubt)
+        elif partition.position.unconfirmed is not None:
+            yield from self._swap(partition, [partition.stored], replace(partition.position, unconfirmed=None), {})
+
+    def _doubt_unconfirmed(self) -> Steps[bool]:
+        """Store a doubt if a partition was taken with an unconfirmed commit. Return whether there was one."""
+        for partition in self._held.values():
+            offsets = partition.position.unconfirmed
+            if offsets is not None:
+                yield from self._store_doubt(partition, Doubt(self.deploy_id, *offsets, MEMBER_LOST))
+                return True
+        return False
+
+    def _store_doubt(self, partition: Partition, doubt: Doubt) -> Steps[None]:
+        assert self._state is not None
+        LOGGER.warning("%s", escape(describe_doubt(self._keys, partition.number, doubt)))
+        earlier = self._state.doubts(self.deploy_id).get(partition.number)
+        notes = {self._keys.doubt(partition.number): encode(doubt.added_to(earlier))}
+        self._refresh_at = -math.inf
+        yield from self._swap(partition, [partition.stored], replace(partition.position, unconfirmed=None), notes)
+
+    def _swap(
+        self, partition: Partition, expected: list[bytes | None], position: Position, notes: dict[str, bytes]
+    ) -> Steps[bytes | None]:
+        """Replace a partition's position, and put `notes` with it unless the store is full.
+
+        Unlike `_apply`, it keeps the partition after an error, because a repeat also accepts the new position.
+
+        Args:
+            expected: The values that the position may have, in the order in which they could follow each other.
+
+        Returns:
+            The value that was replaced, or None if the partition is lost.
+        """
+
+        def replace_value(old: bytes | None, puts: dict[str, bytes], kv: Any, seconds: float) -> Any:
+            transaction = self._fenced(())
+            transaction.compare(self._keys.position(partition.number), old)
+            self._put_position(transaction, partition, position)
+            for key, value in puts.items():
+                transaction.put(key, value)
+            return transaction.commit(seconds)
+
+        for old in (*expected, encode(position)):
+            if not self._holds(partition):
+                break
+            try:
+                is_replaced = yield partial(replace_value, old, notes)
+            except LimitReached:
+                is_replaced = yield partial(replace_value, old, {})
+            if is_replaced:
+                partition.position = position
+                partition.stored = encode(position)
+                return old
+        self._forget([partition])
+        return None
 
     # -- dead letters -------------------------------------------------------------------------------------------------
     def _dead_letter(self, partition: Partition, stream: str) -> Steps[None]:
@@ -840,7 +935,8 @@ class Member:
         keys = self._keys
         receipt: PipelineResult[int] = transaction.put(keys.position(partition.number), encode(position))
         stream_id = self._settings.stream_id
-        self._backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, position.offset)
+        needed_from = position.offset if position.unconfirmed is None else position.unconfirmed[0]
+        self._backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, needed_from)
         return receipt
 
     def _note_fetches(self, partitions: Iterable[Partition]) -> Steps[None]:

@@ -38,6 +38,7 @@ class _SecondMember(Member):
     def __init__(self, first: Member) -> None:
         options = first._options._replace(partitions=first._settings.partitions)
         super().__init__(first._client, first._keys.replays, options, first._clock, first._host)
+        self.deploy_id = first.deploy_id
         self._allowed = first._held
         self._balancer = _Follower(self._allowed.keys)
 
@@ -78,6 +79,8 @@ class ReplayingMember(Member):
         """Return a batch of replayed letters if one is ready, without waiting. Create the second member if needed."""
         if self._second is None:
             self._second = _SecondMember(self)
+        if self._options.batch_size == 1:
+            self._second._use_single_records()
         try:
             delivery = yield from self._second._turn(self._clock())
         except Compacted:

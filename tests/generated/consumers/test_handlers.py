@@ -1,0 +1,15 @@
+"""A deployed consumer skips no record in silence, whatever the form of its function (docs/consumer-groups.md)."""
+
+import pytest
+
+from tests.depth import SEED, deep
+from tests.generated.consumers.oracle import check_seed
+
+HANDLERS_PER_TEST = 25
+
+
+@pytest.mark.parametrize("part", range(deep(6)))
+def test_generated_handlers_skip_no_record_in_silence(part):
+    first = SEED * 100_000 + part * HANDLERS_PER_TEST
+    for seed in range(first, first + HANDLERS_PER_TEST):
+        assert check_seed(seed) == []

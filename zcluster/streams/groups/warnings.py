@@ -1,0 +1,31 @@
+"""The warnings of a deployed consumer's group, as the log and `status` show them. `attempt` explains their causes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zcluster.streams.groups.layout import Doubt, GroupState, Keys
+
+MEMBER_LOST: Final = "before its member died or lost the partition"
+SINGLE_RECORDS: Final = (
+    "gets one record at a time until the next deploy, because its function uses more than one transaction for a batch. "
+    "Put all writes into one batch.transaction(), or set batch_size=1"
+)
+
+
+def describe_doubt(keys: Keys, partition: int, doubt: Doubt) -> str:
+    text = f"{keys} committed offsets {doubt.first} to {doubt.last} of partition {partition} {doubt.reason}. "
+    if doubt.batches > 1:
+        text += f"This concerns {doubt.batches} batches in that range, which the log names. "
+    return text + "These records do not come again; check that each was handled"
+
+
+def list_warnings(state: GroupState, deploy_id: str) -> list[str]:
+    """Return the warnings that the group has stored since a deploy."""
+    warnings = []
+    if state.has_single_records(deploy_id):
+        warnings.append(f"{state.keys} {SINGLE_RECORDS}")
+    for source in (state, state.replays):
+        for partition, doubt in source.doubts(deploy_id).items():
+            warnings.append(describe_doubt(source.keys, partition, doubt))
+    return warnings
