@@ -125,10 +125,14 @@ def use_everything(client, postgresql, name):
     assert list(client.stream("payments.bad").read()) == []
 
 
-def test_nothing_fails_after_a_restart_of_the_database(postgresql, client):
+def test_sessions_of_a_constructor_last_until_a_restart_of_the_database_which_fails_nothing(postgresql, client):
+    prepared = client.service("Prepared")
+    assert prepared.divide_by_zero().exception(60) is not None
+    assert prepared.names().result(60) == ["prepared"] * 2
     use_everything(client, postgresql, "before the restart")
     postgresql.restart()
     use_everything(client, postgresql, "after the restart")
+    assert prepared.names().result(60) == [""] * 2
 
 
 def test_overlapping_tasks_do_not_close_each_others_connection(client):

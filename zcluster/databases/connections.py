@@ -4,6 +4,8 @@ A connection belongs to a thread. Blocking code uses those of its own thread, an
 thread of `sync_to_async`. Work that overlaps on a thread may be using a connection, for example in `iterator()`. So a
 connection that has merely expired is closed only when no other work is in progress there.
 The connection of any other thread, as of `asyncio.to_thread`, is dropped only once its driver has closed it.
+
+A connection that a process's set-up leaves open may hold state, such as a temporary table, so it never expires.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 LOGGER: Final = logging.getLogger("zcluster.databases")
 
@@ -28,6 +30,20 @@ class _Usage(threading.local):
     count = 0
 
 
+class _Session(NamedTuple):
+    """The driver's connection behind one of Django's, and its mode of transactions."""
+
+    driver_connection: object
+    autocommit: bool
+    atomic_blocks: int
+
+    @classmethod
+    def of(cls, connection: Any) -> _Session:
+        return cls(connection.connection, connection.autocommit, len(connection.atomic_blocks))
+
+
+_kept: Final[weakref.WeakKeyDictionary[Any, _Session]] = weakref.WeakKeyDictionary()
+"""The connections that the set-up has left open, as it has left them."""
 _usage: Final = _Usage()
 _opened: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 """The connections of all threads."""
@@ -37,6 +53,26 @@ _opened_lock: Final = threading.Lock()
 def uses_django() -> bool:
     """Return whether the program has set up Django's database layer. Some libraries merely import it."""
     return "django.db" in sys.modules and bool(sys.modules["django.conf"].settings.configured)
+
+
+def keep_sessions() -> None:
+    """Let the connections that are open now last until they break. Call it after the set-up, on the same thread."""
+    if not uses_django():
+        return
+    from asgiref.sync import SyncToAsync
+
+    _keep_own_sessions()
+    if SyncToAsync.single_thread_executor._threads:
+        SyncToAsync.single_thread_executor.submit(_keep_own_sessions)
+
+
+def _keep_own_sessions() -> None:
+    from django.db import connections
+
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None:
+            _kept[connection] = _Session.of(connection)
+            connection.health_check_enabled = True  # so that no call fails after a restart of the database
 
 
 def connection_care(*, is_async: bool, suspended: Collection[object] = ()) -> AbstractContextManager[None]:
@@ -125,6 +161,8 @@ def _tend_connections(has_suspended: bool) -> None:
         try:
             if _usage.count or has_suspended:
                 _close_if_broken(connection)
+            elif _kept.get(connection) == _Session.of(connection):
+                _tend_kept(connection)
             elif connection.in_atomic_block:
                 LOGGER.warning("rolling back a transaction that was left open on the database %r", connection.alias)
                 del connections[connection.alias]  # Django refuses to connect again inside `atomic`
@@ -134,6 +172,27 @@ def _tend_connections(has_suspended: bool) -> None:
                 connection.close_if_unusable_or_obsolete()
         except Exception as error:
             LOGGER.warning("cannot close the connection to the database %r: %s", connection.alias, error)
+        _report_lost_session(connection)
+
+
+def _tend_kept(connection: Any) -> None:
+    connection.queries_log.clear()
+    if getattr(connection, "pool", None):  # Django leaves the health check to the pool, which never gets this one back
+        connection.errors_occurred = True
+    _close_if_broken(connection)
+
+
+def _report_lost_session(connection: Any) -> None:
+    session = _kept.get(connection)
+    if session is not None and (
+        session.driver_connection is not connection.connection or connection.closed_in_transaction
+    ):
+        del _kept[connection]
+        LOGGER.warning(
+            "the session that this process opened on the database %r at its start has ended, with any settings and "
+            "temporary tables; to prepare each new session, use Django's signal connection_created",
+            connection.alias,
+        )
 
 
 def _close_if_broken(connection: Any) -> None:
