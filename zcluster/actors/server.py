@@ -259,7 +259,10 @@ class Server:
 
     def _invoke(self, call: IncomingCall) -> Any:
         args, kwargs = self._load_arguments(call)
-        return getattr(self._instance, call.request.method)(*args, **kwargs)
+        return self._method(call.request.method)(*args, **kwargs)
+
+    def _method(self, name: str) -> Any:
+        return getattr(self._instance, name)
 
     def _returned(self, call: IncomingCall, value: Any) -> Outcome:
         """Return the outcome of a method that returned `value`: its pickle, or an Unpicklable failure."""

@@ -47,7 +47,7 @@ class Application:
         name = definition.module_name(contents.module.__name__)
         application_id = os.urandom(6).hex()
         if fork is None:
-            host = Host(client, name, None, partial(hooks.start_process, hooks.defined()[0]), GRACE_S, application_id)
+            host = Host(client, name, None, hooks.shipped_set_up(), GRACE_S, application_id)
         else:
             host = Host(client, name, fork.program, execute.set_up_fork, fork.grace_s, application_id)
         self.parts: list[Part] = [one.part(target, host) for target, one in contents.declarations.items()]

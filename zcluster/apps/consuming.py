@@ -19,9 +19,9 @@ import msgspec
 from zcluster.apps.contents import find_declarations
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
-from zcluster.databases.connections import connection_care
+from zcluster.databases.connections import connection_care, keep_sessions
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
-from zcluster.jobs import event_loop, host, stacks
+from zcluster.jobs import event_loop, hooks, host, stacks
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic_ns
 from zcluster.streams.groups import admin
@@ -77,6 +77,7 @@ class MemberLoop:
         self._consumer = consumer
         self._function = function
         self._tell = tell
+        self._hooks = hooks.surrounding("consumers")
         self._group: BaseGroup | None = None
         self._leaving = threading.Event()
         self._errors = 0
@@ -139,7 +140,7 @@ class MemberLoop:
 
     def _handle(self, batch: BaseBatch[Any]) -> None:
         with self._attempt(batch) as attempt:
-            with self._calling(batch, attempt), connection_care(is_async=False):
+            with self._calling(batch, attempt), connection_care(is_async=False), hooks.within(self._hooks, batch):
                 _check_result(self._function, self._function(batch))
             while not interrupt.requested:
                 with _ignoring_outage():
@@ -164,7 +165,8 @@ class MemberLoop:
     async def _handle_async(self, batch: BaseBatch[Any]) -> None:
         with self._attempt(batch) as attempt:
             with self._calling(batch, attempt), connection_care(is_async=True):
-                await self._function(batch)
+                async with hooks.within_async(self._hooks, batch):
+                    await self._function(batch)
             while not interrupt.requested:
                 with _ignoring_outage():
                     await settle_attempt(batch)
@@ -258,11 +260,13 @@ def serve(store: bytes, consumer: Consumer, function: Function | str, set_up: Ca
         function: the consumer's function; or, in a fork of the program, the name of the application's module.
     """
     set_up()
+    keep_sessions()
     if isinstance(function, str):
         function = _find_function(function, consumer)
     with pickle.loads(store) as client, peers.connect(address) as connection:
         requests = host.requests(connection)
-        if (start := next(requests, None)) is None:
+        start = next(requests, None)
+        if not isinstance(start, host.Start):
             return
         tell = partial(_send_note, connection, start.id)
         loop = MemberLoop(client, consumer, function, tell, deploy_id=start.claim.decode())

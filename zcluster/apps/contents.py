@@ -9,7 +9,7 @@ from typing import Any
 from zcluster.apps import parts
 from zcluster.apps.parts import Declaration, Kind
 from zcluster.errors import Conflict, InvalidInput
-from zcluster.jobs import definition
+from zcluster.jobs import definition, hooks
 from zcluster.jobs.definition import Function
 from zcluster.jobs.records import HOOK_PREFIX
 from zcluster.jobs.runner import Code
@@ -60,6 +60,8 @@ class Contents:
     def warnings(self, others: Collection[Declared] = ()) -> Iterator[str]:
         """Yield a warning for each schedule, service or consumer that is declared, but not reachable from the module.
 
+        Also warn of hooks that leave its services or consumers out without saying so.
+
         Args:
             others: the contents of the other deployed modules, which do run.
         """
@@ -73,6 +75,16 @@ class Contents:
         for kind, name in self._missed():
             if f"{kind} {name}" not in running:
                 yield f"The {kind} {name} is not deployed; {advice}"
+        yield from self._hook_warnings("consumer", "consumers")
+        yield from self._hook_warnings("service", "services")
+
+    def _hook_warnings(self, kind: Kind, work: hooks.Work) -> Iterator[str]:
+        names = hooks.omitting(work)
+        if names and self.names(kind):
+            yield (
+                f"@around on {', '.join(names)} surrounds only jobs, not {work}. Write "
+                f'@around("jobs", "{work}") for both, or @around("jobs") to leave it so'
+            )
 
     def require_complete(self) -> None:
         """Check that each service and consumer that the module itself declares is among the contents.

@@ -1,4 +1,4 @@
-"""The hooks that run in a job's process: `on_start` and `around`.
+"""The hooks that run in the process of a job, a consumer or a service: `on_start` and `around`.
 
 A job runner uses every hook that its program has defined when it starts. The hooks travel to the processes with the
 job functions, as plain tuples, and are known there by their numbers.
@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -23,9 +23,10 @@ from contextlib import (
     contextmanager,
 )
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, get_args, overload
 
-from zcluster.errors import WrongType
+from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs import event_loop
 from zcluster.jobs.journal import Suspend
 from zcluster.transport import liveness
@@ -37,6 +38,8 @@ Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)
 Hooks = tuple[tuple[str, Function], ...]
 """Hooks in the order of their definition, each with a key that is unique among all programs."""
+Work = Literal["jobs", "consumers", "services"]
+KINDS_OF_WORK: Final[tuple[Work, ...]] = get_args(Work)
 
 SENTRY_FLUSH_S: Final = 1.0
 
@@ -44,7 +47,18 @@ LOGGER: Final = logging.getLogger("zcluster.jobs")
 
 _start_hooks: Final[dict[object, tuple[str, Function]]] = {}
 _around_hooks: Final[dict[object, tuple[str, Function]]] = {}
+_chosen_work: Final[dict[str, tuple[Work, ...]]] = {}
+"""The arguments of `around`, by the hook's key. A bare `@around` has none."""
+_received: Final[dict[Work, Hooks]] = {}
+"""The hooks of `around` in a consumer's or service's process that has not inherited them."""
 _numbers: Final = itertools.count()
+
+
+class ServiceCall(NamedTuple):
+    """The argument of a hook of `@around("services")`: the names of the service and of its method."""
+
+    service: str
+    method: str
 
 
 # -- defining ---------------------------------------------------------------------------------------------------------
@@ -61,26 +75,45 @@ def on_start(function: F) -> F:
     return function
 
 
-def around(function: F) -> F:
+@overload
+def around(function: F) -> F: ...
+@overload
+def around(function: Work, *more: Work) -> Callable[[F], F]: ...
+def around(function: Function | Work, *more: Work) -> Function:
     """Mark a generator that surrounds each attempt of each job, in the job's process. It may be an `async def`.
 
     It takes the job's `Run` and yields once. The job's exception is raised at the `yield`; the hook may replace it, but
     cannot suppress it. A workflow that waits leaves the hook as a return does, so that a transaction commits the work
     of its stored steps. The hook that was defined first is the outermost.
 
+    To surround other work, name its kinds: `@around("jobs", "consumers", "services")`. For a consumer the hook gets the
+    batch, and for a service a `ServiceCall`.
+
     Raises:
         WrongType: This is not a generator function, or it cannot be called with one argument.
+        InvalidInput: A kind of work is unknown.
     """
+    if not isinstance(function, str) and not more:
+        return _register_around((), function)
+    kinds: tuple[Any, ...] = (function, *more)
+    for kind in kinds:
+        if kind not in KINDS_OF_WORK:
+            raise InvalidInput(f'around takes "jobs", "consumers" and "services", not {kind!r}')
+    return partial(_register_around, kinds)
+
+
+def _register_around(kinds: tuple[Work, ...], function: F) -> F:
     if not _is_generator(function):
         raise WrongType(f"around takes a generator function, which yields where the job runs; not {function!r}")
-    _register(_around_hooks, "around", function, ("run",))
+    key = _register(_around_hooks, "around", function, ("run",))
+    _chosen_work[key] = kinds
     return function
 
 
 def _register(
     table: dict[object, tuple[str, Function]], kind: str, function: Function, arguments: tuple[str, ...]
-) -> None:
-    """Check that a hook can be called with these arguments, and enter it into `table` under a new key."""
+) -> str:
+    """Check that a hook can be called with these arguments, enter it into `table`, and return its new key."""
     if not inspect.isfunction(function):
         raise WrongType(f"{kind} decorates a function, not {function!r}; write @{kind} without parentheses")
     try:
@@ -90,7 +123,9 @@ def _register(
     # A module that is imported again, or a cell that is run again, replaces its hooks.
     name = function.__qualname__
     identity = function if "<" in name or name == "_" else (function.__module__, name)
-    table[identity] = (f"{os.getpid()}.{next(_numbers)}", function)
+    key = f"{os.getpid()}.{next(_numbers)}"
+    table[identity] = (key, function)
+    return key
 
 
 def _is_generator(function: object) -> bool:
@@ -98,8 +133,39 @@ def _is_generator(function: object) -> bool:
 
 
 def defined() -> tuple[Hooks, Hooks]:
-    """Return this program's hooks of `on_start` and of `around`."""
-    return tuple(_start_hooks.values()), tuple(_around_hooks.values())
+    """Return this program's hooks of `on_start`, and those of `around` for jobs."""
+    return tuple(_start_hooks.values()), _defined_around("jobs")
+
+
+def _defined_around(work: Work) -> Hooks:
+    return tuple((key, hook) for key, hook in _around_hooks.values() if work in (_chosen_work[key] or ("jobs",)))
+
+
+def surrounding(work: Work) -> Hooks:
+    """Return the hooks of `around` for this process's consumer or service."""
+    return _received[work] if work in _received else _defined_around(work)
+
+
+def omitting(work: Work) -> list[str]:
+    """Name the hooks with a bare `@around`, if no hook surrounds this kind of work."""
+    if _defined_around(work):
+        return []
+    return [hook.__name__ for key, hook in _around_hooks.values() if not _chosen_work[key]]
+
+
+def shipped_set_up() -> Callable[[], None]:
+    """Return a call that brings this program's hooks to the process of a consumer or service. It can be pickled."""
+    kinds: tuple[Work, ...] = ("consumers", "services")
+    start_hooks = tuple(_start_hooks.values())
+    around_hooks = {work: _defined_around(work) for work in kinds}
+    if not any(around_hooks.values()):
+        return partial(start_process, start_hooks)  # which the workers of earlier releases have too
+    return partial(_receive, start_hooks, around_hooks)
+
+
+def _receive(start_hooks: Hooks, around_hooks: Mapping[Work, Hooks]) -> None:
+    _received.update(around_hooks)
+    start_process(start_hooks)
 
 
 # -- on_start ---------------------------------------------------------------------------------------------------------
@@ -175,13 +241,35 @@ def call_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
     """Return `call()`, made inside the hooks of `around`."""
     if not hooks:
         return call()
+    with within(hooks, run):
+        return call()
+
+
+async def await_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
+    """Like `call_within`, for a call that returns a coroutine. The hooks run in the same task."""
+    if not hooks:
+        return await call()
+    async with within_async(hooks, run):
+        return await call()
+
+
+@contextmanager
+def within(hooks: Hooks, argument: object) -> Iterator[None]:
+    """Run a block inside the hooks of `around`, none of which can suppress its exception."""
+    if not hooks:
+        yield
+        return
     (_, hook), inner = hooks[0], hooks[1:]
-    manager: AbstractContextManager[Any] = (
-        _on_the_loop(asynccontextmanager(hook)(run)) if inspect.isasyncgenfunction(hook) else contextmanager(hook)(run)
-    )
+    manager: AbstractContextManager[Any]
+    if inspect.isasyncgenfunction(hook):
+        manager = _on_the_loop(asynccontextmanager(hook)(argument))
+    else:
+        manager = contextmanager(hook)(argument)
     with manager:
         try:
-            return call_within(inner, run, call)
+            with within(inner, argument):
+                yield
+            return
         except BaseException as error:
             suppressed = error
             if not isinstance(error, Suspend):
@@ -189,18 +277,22 @@ def call_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
     raise suppressed
 
 
-async def await_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
-    """Like `call_within`, for a call that returns a coroutine. The hooks run in the same task."""
+@asynccontextmanager
+async def within_async(hooks: Hooks, argument: object) -> AsyncIterator[None]:
+    """Like `within`, on an event loop."""
     if not hooks:
-        return await call()
+        yield
+        return
     (_, hook), inner = hooks[0], hooks[1:]
     async with AsyncExitStack() as entered:
         if inspect.isasyncgenfunction(hook):
-            await entered.enter_async_context(asynccontextmanager(hook)(run))
+            await entered.enter_async_context(asynccontextmanager(hook)(argument))
         else:
-            entered.enter_context(contextmanager(hook)(run))
+            entered.enter_context(contextmanager(hook)(argument))
         try:
-            return await await_within(inner, run, call)
+            async with within_async(inner, argument):
+                yield
+            return
         except BaseException as error:
             suppressed = error
             if not isinstance(error, Suspend):

@@ -248,14 +248,16 @@ class BatchedMethod:
         return [Result(error=InvalidInput(message)) for _ in range(count)]
 
 
-def batched_methods(instance: object, names: Iterable[str]) -> dict[str, BatchedMethod]:
-    """Return the batched ones among the methods of an instance."""
+def batched_methods(
+    instance: object, names: Iterable[str], get_method: Callable[[str], Callable[..., Any]]
+) -> dict[str, BatchedMethod]:
+    """Return the batched ones among the methods of an instance, which `get_method` looks up."""
     cls = type(instance)
     methods = {}
     for name in names:
         batching = batching_of(getattr(cls, name, None))
         if batching is not None:
-            methods[name] = BatchedMethod(getattr(instance, name), f"{cls.__name__}.{name}", batching)
+            methods[name] = BatchedMethod(get_method(name), f"{cls.__name__}.{name}", batching)
     return methods
 
 

@@ -33,7 +33,7 @@ from zcluster.actors.server import Caller, IncomingCall, Server
 from zcluster.actors.stacks import Survey
 from zcluster.base.types import SECOND
 from zcluster.config import load_spec
-from zcluster.databases.connections import connection_care
+from zcluster.databases.connections import connection_care, keep_sessions
 from zcluster.errors import Conflict
 from zcluster.jobs import event_loop
 from zcluster.jobs.shell_arguments import ShellArgument, convert
@@ -43,6 +43,7 @@ from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
+from zcluster.services.surrounding import Methods
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call
 from zcluster.tasks import interrupt
@@ -74,6 +75,7 @@ class ReplicaServer(Server):
         self._meter = Meter()
         self._accepted: dict[IncomingCall, int] = {}  # the time of arrival
         self._begun: dict[IncomingCall, tuple[int, int]] = {}  # the slot, or 0; and the time
+        self._surrounded: Methods | None = None
         self._batched: dict[str, BatchedMethod] = {}
         self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
         self._timer: asyncio.TimerHandle | None = None
@@ -95,6 +97,7 @@ class ReplicaServer(Server):
     def close(self) -> None:
         super().close()
         self._batched.clear()
+        self._surrounded = None
 
     # -- receiving and answering, with the channel's lock -------------------------------------------------------------
     def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
@@ -262,9 +265,15 @@ class ReplicaServer(Server):
     def _construct(self, construct: Callable[[], object]) -> None:
         super()._construct(construct)
         self._delay_interrupt()
-        self._batched = batched_methods(self._instance, self._methods)
+        keep_sessions()
+        self._surrounded = Methods(self._instance, self._class_name)
+        self._batched = batched_methods(self._instance, self._methods, self._method)
         with self.channel.lock:
             self._show_if_free()
+
+    def _method(self, name: str) -> Any:
+        assert self._surrounded is not None
+        return self._surrounded.get(name)
 
     def _load_arguments(self, call: IncomingCall) -> tuple[Any, dict[str, Any]]:
         """Also convert the arguments of `zcluster call`, each of which is a ShellArgument."""

@@ -24,6 +24,7 @@ from zcluster.release.moved import keep_pickled_names
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
+from zcluster.services.surrounding import Methods
 from zcluster.shipping.calls import run_coroutine
 
 
@@ -56,9 +57,10 @@ class RayReplica:
             self._thread = None
         self._instance = cls() if self._thread is None else self._thread.submit(cls).result()
         self._methods = public_methods(cls)
+        self._surrounded = Methods(self._instance, self._name)
         self._collectors = {
             name: _Collector(method, partial(self._run_batch, name, method))
-            for name, method in batched_methods(self._instance, self._methods).items()
+            for name, method in batched_methods(self._instance, self._methods, self._surrounded.get).items()
         }
         self._meter = Meter()
         self._running: dict[object, tuple[int, str]] = {}  # the time of the start, and the method
@@ -85,7 +87,7 @@ class RayReplica:
         def begin() -> Any:
             if is_refused():
                 return HandedBack()
-            return getattr(self._instance, method)(*args, **kwargs)
+            return self._surrounded.get(method)(*args, **kwargs)
 
         try:
             if method not in self._methods:
