@@ -1,4 +1,4 @@
-"""A task has the set-up that its program has, or the user is warned and the task has none of it. Nothing runs twice."""
+"""A task has the set-up that its program has, or the user is warned. No side effect happens twice."""
 
 from __future__ import annotations
 
@@ -149,21 +149,6 @@ RIGHT = {
         csv.unregister_dialect("a")
         def look(): return csv.list_dialects()
     """,
-    "state that is copied": """
-        import plain
-        plain.set_entry("a", 1)
-        plain.set_entry("b", count())
-        plain.drop("a")
-        plain.set_level(plain.level + 1)
-        def look(): return plain.table, plain.level
-    """,
-    "an object that a library keeps in sight": """
-        import plain
-        given = types.SimpleNamespace(size=1)
-        plain.set_level(given)
-        given.size = 2
-        def look(): return plain.level is given, given
-    """,
     "data of the script": """
         graph = []
         hidden.add_edge(graph, "ab")
@@ -173,17 +158,6 @@ RIGHT = {
     "a computed item": "from plain import table\ntable['a'] = count()\ntable['a'] += 1\ndef look(): return table",
     "a star import": "from plain import *\ncontext.digits = 40\nset_level(5)\ndef look(): return context.digits",
     "a result of a library's object": "from journal import logger\nsize = logger.measure()\ndef use(): logger.info('')",
-    "a registry of a class": """
-        import plain
-        plain.add_tag(complex, count())
-        def look(): return plain.Loader.tags, plain.Base.tags
-    """,
-    "an attribute of a class": "import plain\nplain.set_digits(count())\ndef look(): return plain.Context.digits",
-    "a method that a module offers": """
-        import plain
-        plain.set_backend_option("a", count())
-        def look(): return plain.backend.options
-    """,
     "SQLite's adapters and converters": """
         import json, sqlite3
         encoder = json.JSONEncoder(sort_keys=True)
@@ -233,13 +207,127 @@ RIGHT = {
     """,
     "a record in a log": "from journal import logger\nlogger.info('start')\ndef look(): return logger.info('')",
 }
-MISSED = {
-    "a call as an argument": "set_option('a', count())",
-    "a call in a function": "def prepare():\n  rows = count()\n  set_option('a', rows)\nprepare()",
-    "a call as a condition": "if count(): set_option('a', 1)",
+WARNED = {
+    "state that is copied": """
+        import plain
+        plain.set_entry("a", 1)
+        plain.set_entry("b", count())
+        plain.drop("a")
+        plain.set_level(plain.level + 1)
+        def look(): return plain.table, plain.level
+    """,
+    "an object that a library keeps in sight": """
+        import plain
+        given = types.SimpleNamespace(size=1)
+        plain.set_level(given)
+        given.size = 2
+        def look(): return plain.level is given, given
+    """,
+    "a registry of a class": """
+        import plain
+        plain.add_tag(complex, count())
+        def look(): return plain.Loader.tags, plain.Base.tags
+    """,
+    "an attribute of a class": "import plain\nplain.set_digits(count())\ndef look(): return plain.Context.digits",
+    "a method that a module offers": """
+        import plain
+        plain.set_backend_option("a", count())
+        def look(): return plain.backend.options
+    """,
     "a call that may raise": "try:\n  count()\n  set_option('a', 1)\nexcept OSError: pass",
-    "a return that may be taken": "def prepare():\n  if not count(): return\n  set_option('a', 1)\nprepare()",
-    "a computed variable that is reused": "size = count()\nset_option('a', size)\nsize = 5",
+    "a dictionary that the library keeps": "given = []\nset_option('a', given)\ngiven.append(1)",
+    "an object of the script": "given = types.SimpleNamespace()\nset_option('a', given)",
+    "an object that a library reads": "given = types.SimpleNamespace(separator=';')\nhidden.set_dialect(given)",
+    "a bound method": """
+        import json
+        encoder = json.JSONEncoder(sort_keys=True)
+        set_option("a", encoder.encode)
+        def look(): return hidden.options()["a"]({"b": 1, "a": 2})
+    """,
+    "a computed argument": "size = -2\nset_option('a', abs(size))\nsize = 5",
+    "a condition that the first call changes": "if not hidden.options():\n  set_option('a', 1)\n  set_option('b', 2)",
+    "an attribute that the call adds": """
+        from unittest.mock import patch
+        if not hasattr(hidden, "SLOW"): patch("hidden.SLOW", 1, create=True).start()
+        def look(): return hidden.SLOW
+    """,
+    "statements that a function may not have": """
+        try:
+            from math import *
+            for number in (1.5, 2.5):
+                size: int = floor(number)
+                set_option(number, size)
+        except ImportError: pass
+    """,
+    "an item that cannot be pickled": """
+        import plain
+        plain.table["a"] = iter(byte for byte in b"b")
+        def look(): return bytes(plain.table["a"])
+    """,
+    "a false condition": "if abs(0): set_option('a', 1)\nelse: set_option('b', 1)",
+    "local variables": """
+        def prepare(size, *, unit="m"):
+            count()
+            with open("own.py") as file: given = {"length": len(file.read()), "skipped": 0}
+            given[unit] = abs(size)
+            for name, value in given.items():
+                if not value: continue
+                set_option(name, value)
+                if name == unit: return count()
+            set_option("never", 1)
+        prepare(-2)
+    """,
+    "known calls among computed ones": """
+        def prepare():
+            set_option("a", 1)
+            set_option("a", abs(2))
+            set_option("b", abs(3))
+            set_option("b", 4)
+            for size in (1, 2):
+                hidden.register(abs(size).conjugate)
+                set_option("a", size)
+        prepare()
+    """,
+    "a flag that says done": "import own\nif abs(1): own.prepare('km')",
+    "a handler": "try: hidden.configure(1)\nexcept TypeError: set_option('a', 1)",
+    "a decorator under a condition": "if abs(1):\n  @hidden.register\n  def _(): return 1",
+    "arguments that change the script's data": """
+        import numpy
+        queue, number, totals = [1, 1, 1], 0, numpy.zeros(20_000)
+        def take():
+            global number
+            number += 1
+            totals[0] += 1
+            return queue.pop()
+        set_option("a", take())
+        def look(): return hidden.options(), queue, number, totals[0]
+    """,
+    "an argument that prints": """
+        import logging
+        def size():
+            print("measuring", file=sys.stderr)
+            logging.warning("measured")
+            return 1
+        set_option("a", size())
+    """,
+    "a rival with another key": """
+        set_option("a", 1)
+        with open("own.py"): set_option("b", 2)
+        def look(): return hidden.options().get("a")
+    """,
+    "an abstract class and the size of stacks": """
+        import decimal, numbers, threading
+        if abs(1): numbers.Real.register(decimal.Decimal)
+        threading.stack_size(abs(1 << 23))
+        def look(): return issubclass(decimal.Decimal, numbers.Real), threading.stack_size()
+    """,
+    "a registry that an argument chooses": """
+        import plain
+        plain.add_tag("a", abs(1), loader=plain.Base)
+        def look(): return plain.Base.tags
+    """,
+}
+OUTDATED = {
     "a variable that a method assigns": """
         class Sizer:
             def __init__(self):
@@ -251,7 +339,6 @@ MISSED = {
         Sizer()
     """,
     "a dictionary that changes": "given = {'a': 1}\nset_option('a', given['a'])\ngiven['a'] = 2",
-    "a dictionary that the library keeps": "given = []\nset_option('a', given)\ngiven.append(1)",
     "a change through a parameter": """
         def tweak(data): data.update(a=2)
         given = {"a": 1}
@@ -260,19 +347,34 @@ MISSED = {
     """,
     "a changed environment": "os.environ['A'] = '1'\nset_option('a', os.getenv('A'))\nos.environ['A'] = '2'",
     "a changed value of a module": "import own\nset_option('a', own.LEVEL)\nown.raise_level()",
-    "an object of the script": "given = types.SimpleNamespace()\nset_option('a', given)",
-    "an object that a library reads": "given = types.SimpleNamespace(separator=';')\nhidden.set_dialect(given)",
+    "an option that is changed again": "set_option('a', 1)\nset_option('a', count() + 1)",
+}
+MISSED = {
+    "a failed assignment": "try:\n  text = open('none').read()\n  set_option('a', 1)\nexcept OSError: pass",
+    "a condition that is reused": "flag = abs(0)\nif flag: set_option('a', 1)\nflag = True",
+    "an object that cannot be pickled": "given = (number for number in ())\nset_option('a', given)",
+    "an argument that uses a cluster": """
+        from zcluster import NotRunning, connect
+        def size():
+            with contextlib.suppress(NotRunning): connect(os.path.abspath("none"))
+        set_option("a", size())
+    """,
+    "a call as an argument": "set_option('a', count())",
+    "a call in a function": "def prepare():\n  rows = count()\n  set_option('a', rows)\nprepare()",
+    "a call as a condition": "if count(): set_option('a', 1)",
+    "a return that may be taken": "def prepare():\n  if not count(): return\n  set_option('a', 1)\nprepare()",
+    "a computed variable that is reused": "size = count()\nset_option('a', size)\nsize = 5",
     "an option that is reset": "set_option('a', 1)\nhidden.forget('a')",
     "an option that is removed": "set_option('a', 1)\nhidden.remove('a')",
-    "an option that is changed again": "set_option('a', 1)\nset_option('a', count() + 1)",
     "a change whose result is kept": "set_option('a', 1)\ndef change(): set_option('a', 2)\nold = change()",
     "a sink of a logger": "from journal import logger\nnumber = logger.add('file')\ndef use(): logger.info('')",
     "a loop over input": "sys.stdin = open('own.py')\nfor line in sys.stdin:\n  set_option('a', 1)\n  break",
     "a decorator": "@hidden.on_start\ndef hook(): pass",
     "a patch that is stopped": "from unittest.mock import patch\npatch('os.sep', '').start()\npatch.stopall()",
-    "a bound method": "import json\nencoder = json.JSONEncoder()\nset_option('a', encoder.encode)",
     "the standard library": "import threading\nthreading.stack_size(count() << 22)",
 }
+SCRIPTS = RIGHT | WARNED | OUTDATED | MISSED
+REMEDY = 'Do it in an initializer, or pass mp_context=multiprocessing.get_context("fork")'
 
 
 @pytest.fixture(scope="module")
@@ -282,12 +384,12 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (directory / "site-packages").mkdir()
     for name, text in LIBRARIES.items():
         (directory / f"site-packages/{name}.py").write_text(textwrap.dedent(text))
-    for name, text in (RIGHT | MISSED).items():
+    for name, text in SCRIPTS.items():
         (directory / name).mkdir()
         (directory / name / "own.py").write_text(OWN_MODULE)
         (directory / name / "calls").write_text("")
         (directory / name / "script.py").write_text(HEAD + textwrap.dedent(text) + TAIL)
-    command = [sys.executable, "-m", "tests.integration.tasks.forked_scripts", *RIGHT, *MISSED]
+    command = [sys.executable, "-m", "tests.integration.tasks.forked_scripts", *SCRIPTS]
     subprocess.run(command, cwd=directory, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, timeout=300)
     return directory
 
@@ -307,11 +409,30 @@ def test_a_task_has_the_set_up_and_there_is_no_warning(directory: Path, name: st
     assert (in_task, errors) == (in_program, "")
 
 
+@pytest.mark.parametrize("name", WARNED)
+def test_recomputed_or_traced_set_up_arrives_with_a_warning(directory: Path, name: str) -> None:
+    in_program, in_task, errors = outcome(directory / name)
+    assert in_task == in_program
+    assert REMEDY in errors
+
+
+def test_a_recomputed_argument_prints_and_logs_once(directory: Path) -> None:
+    _, _, errors = outcome(directory / "an argument that prints")
+    assert (errors.count("measuring"), errors.count("measured")) == (1, 1)
+
+
+@pytest.mark.parametrize("name", OUTDATED)
+def test_set_up_whose_arguments_are_lost_gives_a_warning(directory: Path, name: str) -> None:
+    _, _, errors = outcome(directory / name)
+    assert "perhaps with another result" in errors
+    assert REMEDY in errors
+
+
 @pytest.mark.parametrize("name", MISSED)
-def test_set_up_that_cannot_be_repeated_exactly_is_left_out_with_a_warning(directory: Path, name: str) -> None:
+def test_set_up_that_cannot_be_repeated_is_left_out_with_a_warning(directory: Path, name: str) -> None:
     _, in_task, errors = outcome(directory / name)
     assert in_task == "{}"
-    assert 'Do it in an initializer, or pass mp_context=multiprocessing.get_context("fork")' in errors
+    assert REMEDY in errors
 
 
 @pytest.mark.parametrize("folder", [".", "site-packages"])

@@ -9,6 +9,7 @@ neither, so the program describes it. Most modules here have a half for the clie
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
         top_level          what the top of the script did with modules, read from its source
         scope, writes      which values the arguments had then
+        excerpts           the source of the calls whose arguments or conditions are not known
         effects            what a library's function may change
       settings             settings of the interpreter and of well-known libraries
         registries         the standard library's adapters, dialects, MIME types and handlers

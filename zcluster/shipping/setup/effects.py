@@ -84,7 +84,7 @@ class Effects:
         return self is other or bool(self.state & other.state) or (hidden and self._home == other._home)
 
     def is_visible(self) -> bool:
-        """Return whether sending the data in `places` has the whole effect of the call."""
+        """Return whether `places` has all the state that the call is seen to touch."""
         return not (self.opaque or self.delegates) and self.state == self.places.keys()
 
     def plain_places(self) -> list[ModuleAttribute]:

@@ -1,27 +1,41 @@
 """Repeat in a runner a library call that `replay_plan` has chosen from the top of the script.
 
 The call has already had its effect on the outside world, in the program. So while it is repeated, it may not write
-files, use connections, or start processes or threads. This guards against accidents; it is no sandbox.
+files, use connections or a cluster, or start processes or threads. This guards against accidents; it is no sandbox.
 """
 
 from __future__ import annotations
 
+import copy
 import importlib
+import logging
 import os
 import re
 import sys
 import threading
 import types
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.globals import merging
+from zcluster.shipping.globals.changes import Snapshot, all_unchanged, snapshot
 from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.pickler import FINGERPRINT, Pickler
+from zcluster.shipping.pickling.placeholders import is_unavailable
+from zcluster.shipping.pickling.plain import Keep
+from zcluster.shipping.pickling.value_types import is_frozen
 
 _OUTSIDE_EFFECTS: Final = re.compile(
     r"os\.(remove|rename|rmdir|mkdir|truncate|link|symlink|chmod|system|fork|exec|spawn|posix_spawn|kill)|shutil\..*"
     r"|socket\.(connect|bind|sendto)|subprocess\.Popen|sqlite3\.connect|builtins\.input|_thread\.start_\w+"
 )
 _REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executemany", "executescript", "_connect"))
+_CLIENTS: Final = ("zcluster.api", "zcluster.executor", "zcluster.client.", "zcluster.tasks.client.")
+CALLEES: Final = "_zcluster_callees"
+"""The parameter whose default gives an excerpt the excerpts of the functions that it calls."""
 
 
 class Step(NamedTuple):
@@ -50,6 +64,73 @@ def run(step: Step) -> None:
     """
     module, operations = rebuild.load(step.data)
     value = importlib.import_module(module)
+    try:
+        for operation in operations:
+            if isinstance(operation, Excerpt):
+                operation.run()
+            else:
+                value = _guarded(operation, value)
+    except Exception as error:
+        if not step.tolerant or isinstance(error, PermissionError):
+            raise
+
+
+class Excerpt(NamedTuple):
+    """A function that `excerpts` has cut from the script, and the script's variables that it may change."""
+
+    function: Any
+    variables: list[str]
+
+    def run(self) -> None:
+        """Call the function. The program has its output and its changes to the variables already, so drop those."""
+        _check_globals(self.function)
+        namespace = self.function.__globals__
+        with ExitStack() as undo:
+            bindings = namespace.copy()
+            undo.callback(namespace.update, bindings)
+            for name in self.variables:
+                value = namespace.get(name)
+                if not is_frozen(value):
+                    with suppress(Exception):  # a lock, for example, has no copy
+                        undo.callback(_restore, bindings, name, copy.deepcopy(value), snapshot(value, _fingerprint))
+            _silence(undo)
+            _guarded(self.function)
+
+
+def _check_globals(function: Any) -> None:
+    """Raise LookupError rather than hand a placeholder to a library, which would then fail in every task."""
+    for name in analyze(function.__code__).reads:
+        if is_unavailable(function.__globals__.get(name)):
+            raise LookupError(f"`{name}` cannot be pickled")
+    for callee in function.__kwdefaults__[CALLEES]:
+        _check_globals(callee)
+
+
+def _fingerprint(value: Any, keep: Keep | None) -> bytes:
+    return Pickler(FINGERPRINT, {}, keep, lenient=True).dumps(value)
+
+
+def _restore(bindings: dict[str, Any], name: str, original: Any, taken: Snapshot) -> None:
+    if not all_unchanged([taken]):
+        bindings[name] = merging.refill(bindings[name], original)
+
+
+def _silence(undo: ExitStack) -> None:
+    """Discard log records and output. `sys.stdout` stays the same object, because a library may keep it."""
+    undo.callback(logging.disable, logging.root.manager.disable)
+    logging.disable()
+    for descriptor, stream in ((1, sys.stdout), (2, sys.stderr)):
+        stream.flush()
+        saved = os.dup(descriptor)
+        undo.callback(os.close, saved)
+        undo.callback(os.dup2, saved, descriptor)
+        undo.callback(stream.flush)
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), descriptor)
+
+
+def _guarded(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Return the result of a call, or raise PermissionError if it tries to act outside the process."""
     if not _Guard.installed:  # a hook cannot be removed, so only runners with such calls get one
         _Guard.installed = True
         sys.addaudithook(_Guard.hook)
@@ -57,13 +138,9 @@ def run(step: Step) -> None:
     try:
         if profile is None:  # a profiler that is written in C could not be restored
             sys.setprofile(_refuse_requests)
-        for operation in operations:
-            value = operation(value)
+        return function(*arguments)
     except _Request as request:
         raise PermissionError(f"repeating it would act outside the worker's process: {request}") from None
-    except Exception as error:
-        if not step.tolerant or isinstance(error, PermissionError):
-            raise
     finally:
         _Guard.thread = 0
         if profile is None:
@@ -97,6 +174,8 @@ def _refuse_requests(frame: types.FrameType, event: str, function: Any) -> None:
         sends = function.__name__ in _REQUESTS and owner not in ("generator", "coroutine")
         if (sends or (function.__name__, owner) == ("write", "_SSLSocket")) and not _is_importing():
             raise _Request(function.__name__)
+    elif event == "call" and str(frame.f_globals.get("__name__")).startswith(_CLIENTS) and not _is_importing():
+        raise _Request("using a cluster")  # a client may leave the sending to its thread
 
 
 def _is_importing() -> bool:

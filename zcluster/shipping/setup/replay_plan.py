@@ -11,13 +11,13 @@ finds has one of five fates:
     repeated    its name says that it configures, it certainly ran, `scope` knows the values that its arguments had,
                 and every call that may undo it is repeated too
     copied      it is known to change one of the `settings`, which is then read from the program
-    traced      its bytecode shows which data of the library it changes (`effects`); `module_state` sends that data
     ignored     it acts at once, concerns only the program's process or data, or `settings` or `environment` covers it
-    reported    none of these: the user gets a warning, and runners get the data that the call is seen to change
+    recomputed  like the first, but its arguments or conditions are not known, so runners run its source (`excerpts`)
+    left out    none of these
 
-A runner gets the library's function and copies of the arguments, never a statement of the script. Close a gap with a
-warning, not with another name in the patterns below. tests/unit/shipping/test_replay_patterns.py has a table of
-examples for each pattern.
+The last two give a warning, and `module_state` sends the library's data that the call is seen to change (`effects`).
+Close a gap with a warning, not with another name in the patterns below.
+tests/unit/shipping/test_replay_patterns.py has a table of examples for each pattern.
 """
 
 from __future__ import annotations
@@ -27,18 +27,21 @@ import builtins
 import contextvars
 import enum
 import functools
+import itertools
 import re
 import sys
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter, itemgetter, methodcaller
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.modules import is_library
+from zcluster.shipping.pickling.pickler import FINGERPRINT, Pickler
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen
 from zcluster.shipping.setup.effects import Effects
+from zcluster.shipping.setup.excerpts import excerpt
 from zcluster.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.registries import TASK_SIGNALS
@@ -95,13 +98,13 @@ class Call(NamedTuple):
 
     Attributes:
         configures: its verdict is CONFIGURES.
-        operations: the functions that lead from its module to its effect. Empty unless the call can be repeated.
+        operations: the functions that lead from its module to its effect, or an excerpt. Empty if there is neither.
     """
 
     step: Step
     use: Use
     configures: bool
-    operations: list[Callable[[Any], Any]]
+    operations: list[Any]
     effects: Effects
 
 
@@ -141,7 +144,7 @@ class Plan:
             if statement.lineno < line and not script.is_guard(statement):
                 top.uses.append(statement)
                 if (statement.end_lineno or 0) < line:
-                    top.read([statement], top.scope, top=True)
+                    top.read_top(statement)
         self.setup.update(target.module for target in top.assigned if target and is_copied(target.dotted))
         for target in [*top.assigned, *map(top.scope.resolve, self._script.assigned)]:
             self._note_assignment(target)
@@ -150,9 +153,7 @@ class Plan:
                 self._add_use(use)
             else:
                 self._add_imports(use)
-        self._left_out = [call for call in self.calls.values() if not call.operations]
-        for call in self.calls.values():
-            self._decide(call)
+        self._decide()
 
     def _add_imports(self, statement: ast.stmt) -> None:
         """Add a step for each module that a statement imports, and that runners have to import too."""
@@ -241,64 +242,86 @@ class Plan:
             return _configures_or_ignored(method == "install" or (method == "start" and "patch" in target.path))
         return _configures_or_unclear(_has_configuring_name(target, owner))
 
-    def _decide(self, call: Call) -> None:
-        """Keep the step of a call that is to be repeated. Trace, ignore or report any other."""
-        use = call.use
-        is_covered = COVERED.match(use.target.dotted)
-        rival = None
-        if call.operations:
-            rival = self._rival_of(call)
-            if rival is None and not is_covered:
-                return
-        self.steps.remove(call.step)
-        if use.target.dotted in CHANGED_BY:
-            self.copied.add(CHANGED_BY[use.target.dotted])
-            return
-        if is_covered or _changes_only_its_argument(call):
-            return
-        for place in self._trace_or_report(call, rival):
-            self._note_assignment(place)
-
-    def _trace_or_report(self, call: Call, rival: Call | None) -> list[ModuleAttribute]:
-        """Return the data to send in place of a call that is not repeated. Report the call if that may not suffice."""
-        effects = call.effects
-        if not call.configures or call.use.kept:
-            places = []
-            if not call.use.kept:
-                places = effects.plain_places()
-            if not places and self._may_matter(call):
-                self.reported[call.step] = ""
-            return places
-        if effects.places and effects.is_visible():
-            places = list(effects.places.values())
-            self.setup.update(place.module for place in places)  # so a runner warns of what cannot be pickled
-            return places
-        if rival is not None:
-            self.reported[call.step] = f"`{rival.step.text}` may undo it"
-        elif call.use.certain:
-            self.reported[call.step] = "its arguments are computed or mutable"
-        else:
-            self.reported[call.step] = "it may not have run"
-        functions = [place for place in effects.places.values() if callable(place.value)]
-        return [*effects.plain_places(), *functions]  # often they are the whole effect, but that is not certain
-
-    def _rival_of(self, call: Call) -> Call | None:
-        """Return a call that is not repeated although it may undo this one, or be undone by it."""
-        first = next(one for one in self.calls.values() if one.operations and one.effects.overlaps(call.effects))
-        for other in self._left_out:
-            if not other.effects.overlaps(call.effects) or _changes_only_its_argument(other):
+    def _decide(self) -> None:
+        """Keep the steps of the calls that are repeated or recomputed. Copy, ignore or report any other."""
+        calls = [call for call in self.calls.values() if not self._needs_no_step(call)]
+        inexact = {_place_of(call): call for call in calls if call.configures and not call.operations}
+        recomputable = {place for place, call in inexact.items() if self._can_recompute(call)}
+        possible = {call.step: call for call in calls if call.operations or _place_of(call) in recomputable}
+        left_out = list({_place_of(call): call for call in calls if call.step not in possible}.values())
+        chosen = []
+        for call in calls:
+            if call.step not in possible:
+                self._report(call, "workers cannot repeat it")
                 continue
-            is_later = other.step.turn > first.step.turn
-            dotted = other.use.target.dotted
-            if other.configures and (is_later or not other.use.kept):
-                return other
-            is_noticed = is_library(other.use.target.module) and not _ACTS.fullmatch(dotted)
-            may_undo = (
-                other.effects.writes and not _WELL_KNOWN.match(dotted) and (is_noticed or not other.effects.opaque)
-            )
-            if is_later and may_undo and not other.use.kept:
-                return other
-        return None
+            rivals = list(_rivals_of(call, possible.values(), left_out))
+            if rivals:
+                self._report(call, f"`{rivals[0].step.text}` may undo it")
+            if all(_has_other_subject(rival, call) for rival in rivals):
+                chosen.append(call)
+        kept: set[Step] = set()
+        for _, group in itertools.groupby(chosen, key=lambda call: call.use.reading.statement):
+            kept.update(self._steps_of_statement(list(group)))
+        self.steps = [step for step in self.steps if step in kept or step not in self.calls]
+
+    def _needs_no_step(self, call: Call) -> bool:
+        """Return whether the call's whole effect reaches the runners in another way. This adds to `copied`."""
+        dotted = call.use.target.dotted
+        if COVERED.match(dotted):
+            return True
+        if call.operations:
+            return False
+        if dotted in CHANGED_BY:
+            self.copied.add(CHANGED_BY[dotted])
+            return True
+        return _changes_only_its_argument(call)
+
+    def _can_recompute(self, call: Call) -> bool:
+        """Return whether the call has an excerpt, and runners have its variables at that time.
+
+        They take an object that the script also names as `library.name` from there, and so only after all steps.
+        """
+        namespace = self._top.scope.namespace
+        found = None if call.use.kept else excerpt([call.use], namespace)
+        if found is None:
+            return False
+        named = [place for place in call.effects.places.values() if place.path[0] in self._script.mentioned]
+        held = {id(place.value) for place in named if not is_frozen(place.value)}
+        return held.isdisjoint(id(namespace.get(name)) for name in found.variables)
+
+    def _steps_of_statement(self, calls: list[Call]) -> Iterator[Step]:
+        """Yield the steps for one top-level statement. Successive calls that are recomputed share the first's step."""
+        inexact = [call for call in calls if not call.operations]
+        for call in inexact:
+            unknown = "arguments" if call.use.certain else "conditions"
+            self._report(call, f"workers evaluate its {unknown} again, perhaps with another result")
+        if any(call.use.tolerant for call in calls) and not all(call.use.certain for call in inexact):
+            inexact = calls  # a handler depends on the calls in its `try` block
+        statements = {call.use.statement for call in inexact}
+        done: set[ast.stmt] = set()
+        for is_recomputed, group in itertools.groupby(calls, key=lambda call: call.use.statement in statements):
+            run = [call for call in group if call.use.statement not in done]
+            if not is_recomputed:
+                yield from (call.step for call in run)
+            elif run and (operation := excerpt([call.use for call in run], self._top.scope.namespace)):
+                done.update(call.use.statement for call in run)  # an excerpt covers all turns of a loop
+                run[0].operations[:] = [operation]
+                yield run[0].step
+
+    def _report(self, call: Call, reason: str) -> None:
+        """Warn of a call that is not repeated exactly, if it may matter, and send the data that it visibly changes."""
+        effects = call.effects
+        if call.use.target.dotted in CHANGED_BY:
+            self.copied.add(CHANGED_BY[call.use.target.dotted])
+            return
+        places = [] if call.use.kept else effects.plain_places()
+        if call.configures and not call.use.kept:
+            self.reported[call.step] = reason
+            places += [place for place in effects.places.values() if effects.is_visible() or callable(place.value)]
+        elif self._may_matter(call):
+            self.reported[call.step] = ""
+        for place in places:
+            self._note_assignment(place)
 
     def _may_matter(self, call: Call) -> bool:
         """Return whether a call may have changed a library that the script's functions or its own modules use."""
@@ -324,6 +347,32 @@ class Plan:
         """Add an attribute to `assigned`, unless it concerns only the program."""
         if target is not None and target.path and is_copied(target.dotted):
             self.assigned.setdefault(target.module, set()).add(target.path)
+
+
+def _place_of(call: Call) -> tuple[object, ...]:
+    """Return a key that is the same for each turn of a loop."""
+    return call.use.reading.statement, call.use.statement, call.step.text, call.use.kept
+
+
+def _rivals_of(call: Call, possible: Iterable[Call], left_out: list[Call]) -> Iterator[Call]:
+    """Yield the calls that are left out although they may undo this one, or an earlier one on the same state."""
+    first = next(other for other in possible if other.effects.overlaps(call.effects))
+    for other in left_out:
+        if other.step.turn < first.step.turn or not other.effects.overlaps(call.effects):
+            continue
+        dotted = other.use.target.dotted
+        is_noticed = is_library(other.use.target.module) and not _ACTS.fullmatch(dotted)
+        may_undo = other.effects.writes and not _WELL_KNOWN.match(dotted) and (is_noticed or not other.effects.opaque)
+        if other.configures or (may_undo and not other.use.kept):
+            yield other
+
+
+def _has_other_subject(rival: Call, call: Call) -> bool:
+    """Return whether the rival's first argument is a key or data of the program that the call does not mention."""
+    arguments = getattr(rival.use.links[0], "args", [])
+    is_key = len(arguments) > 1 and isinstance(arguments[0], ast.Constant) and rival.use.target == call.use.target
+    is_data = not rival.configures and _gets_data(rival.use)
+    return (is_key or is_data) and ast.unparse(arguments[0]) not in map(ast.unparse, ast.walk(call.use.links[-1]))
 
 
 def _configures_or_ignored(configures: object) -> Verdict:
@@ -418,15 +467,21 @@ def _assignment(use: Use, way: list[Callable[[Any], Any]], kind: str, key: Any) 
         value = sys.modules[use.target.module]
         for operation in way:
             value = operation(value)
+        if isinstance(getattr(use.statement, "value", None), ast.Call):
+            Pickler(FINGERPRINT, {}).dumps(value)  # if this raises, runners have to compute the value
     return methodcaller(f"__set{kind}__", key, value)
 
 
 def _changes_only_its_argument(call: Call) -> bool:
     """Return whether a call like `networkx.freeze(graph)` gets data of the program, and has nowhere to keep it."""
-    path = script.path_of(next(iter(getattr(call.use.links[0], "args", ())), ast.Pass()))
-    names = vars(builtins) | call.use.scope.namespace
-    is_data = bool(path) and not is_frozen(names.get(path[0], []))  # or a local variable
-    return is_data and not (call.effects.state or call.effects.opaque or call.effects.delegates)
+    return _gets_data(call.use) and not (call.effects.state or call.effects.opaque or call.effects.delegates)
+
+
+def _gets_data(use: Use) -> bool:
+    """Return whether the first argument is a mutable global of the program, or a local variable."""
+    path = script.path_of(next(iter(getattr(use.links[0], "args", ())), ast.Pass()))
+    names = vars(builtins) | use.scope.namespace
+    return bool(path) and not is_frozen(names.get(path[0], []))
 
 
 def is_copied(*path: str) -> bool:

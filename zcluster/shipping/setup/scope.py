@@ -30,7 +30,7 @@ from zcluster.shipping.globals.variables import is_light
 from zcluster.shipping.pickling.modules import goes_by_value, is_library, original_name
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen
 from zcluster.shipping.setup.module_state import SlotPath, value_at
-from zcluster.shipping.setup.writes import MUTATORS, NEVER, Writes, assigned_by
+from zcluster.shipping.setup.writes import MUTATORS, NEVER, Writes, bound_names
 
 Lazy = Callable[[], Any]
 
@@ -152,11 +152,7 @@ class Scope(ast.NodeTransformer):
             for number, part in enumerate(target.elts):
                 self.bind(part, partial(lambda number: list(value())[number], number))
             return
-        nodes = list(script.unguarded([target]))
-        names = [node.asname or node.name for node in nodes if isinstance(node, ast.alias)]
-        for node in nodes:
-            names += assigned_by(node)
-        for name in names:
+        for name in bound_names([target]):
             table = self._locals if name in self._locals else self._globals
             if isinstance(target, ast.Name) and name not in self.writes.volatile:
                 table[name] = value
@@ -168,6 +164,17 @@ class Scope(ast.NodeTransformer):
         with suppress(Exception):
             return self._evaluate(node)
         return ABSENT
+
+    def reads_registry(self, node: ast.AST) -> bool:
+        """Return whether the node names a container of a library, or asks whether a library has an attribute."""
+        is_hasattr = isinstance(node, ast.Call) and script.path_of(node.func) == ("hasattr",)
+        target = self.resolve(script.path_of(vars(node)["args"][0] if is_hasattr else node))
+        if target is None or target.module in ("os", "sys") or not _is_installed(target):
+            return False
+        value = target.value
+        if type(value) is types.BuiltinMethodType:
+            value = value.__self__
+        return is_hasattr or type(value) in CONTAINERS
 
     def items(self, node: ast.expr, limit: int) -> list[Any] | None:
         """Return the items of an iterable, unless they are too many or not known."""

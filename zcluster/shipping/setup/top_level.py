@@ -27,6 +27,19 @@ TURNS_MAX: Final = 2000
 """All loops together are followed for this many turns."""
 
 
+class Reading(NamedTuple):
+    """What was found out about one top-level statement.
+
+    Attributes:
+        scopes: the values before each statement that it leads to, for each time that the statement was read.
+        callees: the program's own functions that it calls, by the call.
+    """
+
+    statement: ast.stmt
+    scopes: dict[ast.AST, list[Scope]]
+    callees: dict[ast.AST, tuple[Any, ast.FunctionDef]]
+
+
 class Use(NamedTuple):
     """A call that starts at an imported module, a decorator from one, or an assignment to one of its items.
 
@@ -45,6 +58,7 @@ class Use(NamedTuple):
     certain: bool
     kept: bool
     tolerant: bool
+    reading: Reading
 
 
 class _Jump(Exception):
@@ -76,6 +90,15 @@ class TopLevel:
         self._jumps: list[ast.stmt] = []  # those that may have been taken
         self._tolerant: set[ast.stmt] = set()
         self._glanced: set[ast.AST] = set()  # functions that were followed for a result
+        self._reading = Reading(ast.Pass(), {}, {})
+
+    def read_top(self, statement: ast.stmt) -> None:
+        """List the uses in the script's next statement."""
+        self._reading = Reading(statement, {}, {})
+        self.read([statement], self.scope, top=True)
+
+    def _note_scope(self, statement: ast.stmt, scope: Scope) -> None:
+        self._reading.scopes.setdefault(statement, []).append(scope.frozen())
 
     def read(self, statements: list[ast.stmt], scope: Scope, top: bool = False) -> None:
         """List the uses in a block.
@@ -89,14 +112,15 @@ class TopLevel:
         for statement in statements:
             if top:
                 scope.position = (statement.lineno, statement.col_offset)
+            self._note_scope(statement, scope)
             match statement:
                 case ast.If() if script.is_guard(statement):
                     scope.bind(statement)
-                case ast.If(test, body, orelse) if (value := scope.value(test)) is not ABSENT:
-                    self.read(body if value else orelse, scope, top)
+                case ast.If() if (branch := _branch_that_ran(statement, scope)) is not None:
+                    self.read(branch, scope, top)
                 case ast.For(orelse=[]):
                     self._read_loop(statement, scope)
-                case ast.Try() | ast.With() if (ran := _statements_that_ran(statement, scope)) is not None:
+                case ast.Try() | ast.With() if (ran := _statements_that_ran(statement)) is not None:
                     self._tolerant.add(statement.body[-1])
                     self.read(ran, scope, top)
                     for handler in getattr(statement, "handlers", ()):
@@ -111,8 +135,13 @@ class TopLevel:
         """Read a block of which any part may have run, any number of times."""
         was_certain = self._certain
         self._certain = False
+        gate = _opening_test(block)
+        if gate is not None:
+            self._note_scope(gate, scope)
         scope.bind(block)
         for node in script.unguarded([block]):
+            if isinstance(node, ast.stmt) and node not in (block, gate):
+                self._note_scope(node, scope)
             if isinstance(node, ast.stmt) and not _is_compound(node):
                 self._read_simple(node, scope)
         self._certain = was_certain
@@ -195,7 +224,8 @@ class TopLevel:
             if is_visible and scope.position == (statement.lineno, statement.col_offset):
                 # Move past the statement, so that its own write does not count as a later one.
                 scope.position = (statement.end_lineno or 0, statement.end_col_offset or 0)
-            self.uses.append(Use(statement, target, links, scope, certain, kept, statement in self._tolerant))
+            tolerant = statement in self._tolerant
+            self.uses.append(Use(statement, target, links, scope, certain, kept, tolerant, self._reading))
 
     def definition(self, function: Any) -> ast.FunctionDef | None:
         """Return the source of a function of the script or of an own module."""
@@ -238,6 +268,7 @@ class TopLevel:
             self._modules[module].bind(ast.Module(definition.body, []))
             return
         scope = self._modules[module].called(function, definition, call, caller)
+        self._reading.callees[call] = function, definition
         before = self._depth, self._kept, list(self._jumps)
         self._depth += 1
         self._kept = kept
@@ -255,27 +286,47 @@ def _is_compound(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.If | ast.For | ast.While | ast.Try | ast.TryStar | ast.With | ast.Match)
 
 
+def _branch_that_ran(block: ast.If, scope: Scope) -> list[ast.stmt] | None:
+    """Return None if that is not known. In `if name not in library.TABLE`, a branch may have changed the answer."""
+    value = scope.value(block.test)
+    if value is ABSENT:
+        return None
+    taken, skipped = (block.body, block.orelse) if value else (block.orelse, block.body)
+    if skipped and any(map(scope.reads_registry, ast.walk(block.test))):
+        return None
+    return taken
+
+
+def _opening_test(block: ast.AST) -> ast.If | None:
+    """Return an `if` like `if done: return`, which a function's body reaches before it assigns anything."""
+    for statement in block.body if isinstance(block, ast.Module) else ():
+        if not isinstance(statement, ast.Global | ast.Expr | ast.Import | ast.ImportFrom):
+            return statement if isinstance(statement, ast.If) else None
+    return None
+
+
+def is_suppressing(block: ast.With) -> bool:
+    return all(script.path_of(getattr(item.context_expr, "func", item))[-1:] == ("suppress",) for item in block.items)
+
+
 def _catches_imports(handler: ast.ExceptHandler) -> bool:
     return script.path_of(handler.type or handler) in (("ImportError",), ("ModuleNotFoundError",))
 
 
-def _statements_that_ran(block: ast.Try | ast.With, scope: Scope) -> list[ast.stmt] | None:
-    """Return what ran of a block that catches exceptions; None unless only an import or a repeated call can fail."""
-    heads = [script.path_of(getattr(one.context_expr, "func", one))[-1:] for one in getattr(block, "items", ())]
-    if any(head != ("suppress",) for head in heads):
+def _statements_that_ran(block: ast.Try | ast.With) -> list[ast.stmt] | None:
+    """Return what ran of a block that catches exceptions; None unless only an import or its last call can fail."""
+    if isinstance(block, ast.With) and not is_suppressing(block):
         return None
     handlers = getattr(block, "handlers", [])
     orelse = getattr(block, "orelse", [])
     last = getattr(block, "finalbody", [])
-    only_imports = not heads and all(map(_catches_imports, handlers))
+    only_imports = isinstance(block, ast.Try) and all(map(_catches_imports, handlers))
     for number, statement in enumerate(block.body):
         if not all(name in sys.modules for name in _modules_of(statement)):
             handled = handlers[0].body if handlers else []  # this import has failed
             return [*block.body[:number], *handled, *last]
-        calls = [script.path_of(node.func) for node in ast.walk(statement) if isinstance(node, ast.Call)]
-        is_set_up = isinstance(statement, ast.Expr) and all(map(scope.resolve, calls))
         is_last = statement is block.body[-1] and not orelse and isinstance(statement, ast.Expr)
-        if not (only_imports or is_set_up or is_last or isinstance(statement, ast.Import | ast.ImportFrom)):
+        if not (only_imports or is_last or isinstance(statement, ast.Import | ast.ImportFrom)):
             return None
     return [*block.body, *orelse, *last]
 

@@ -11,7 +11,7 @@ import types
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final
 
-from zcluster.shipping.script import assignments, path_of
+from zcluster.shipping.script import assignments, path_of, unguarded
 
 Position = tuple[int, int]
 """A line and a column of the script."""
@@ -103,6 +103,23 @@ def assigned_by(node: ast.AST) -> list[str]:
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
         return [node.name]
     return []
+
+
+def bound_names(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    """Yield the names that these nodes and their blocks assign, delete or import."""
+    for node in unguarded(nodes):
+        yield from assigned_by(node)
+        if isinstance(node, ast.alias):
+            yield node.asname or node.name.partition(".")[0]
+
+
+def filled_names(statement: ast.stmt) -> Iterator[str]:
+    """Yield `a` for a statement like `a["b"] = 1`, `a.b = 1` or `a.append(1)`."""
+    if hasattr(statement, "body"):
+        return
+    for node in ast.iter_child_nodes(statement):
+        for changed in _changed_by(node, ()):
+            yield from _names_in(changed)[:1]
 
 
 def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
