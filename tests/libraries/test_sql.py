@@ -125,14 +125,23 @@ def use_everything(client, postgresql, name):
     assert list(client.stream("payments.bad").read()) == []
 
 
-def test_sessions_of_a_constructor_last_until_a_restart_of_the_database_which_fails_nothing(postgresql, client):
-    prepared = client.service("Prepared")
-    assert prepared.divide_by_zero().exception(60) is not None
-    assert prepared.names().result(60) == ["prepared"] * 2
+def test_nothing_fails_after_a_restart_of_the_database(postgresql, client):
     use_everything(client, postgresql, "before the restart")
     postgresql.restart()
     use_everything(client, postgresql, "after the restart")
-    assert prepared.names().result(60) == [""] * 2
+
+
+def test_a_service_keeps_the_sessions_of_its_constructor_until_they_break(postgresql, cluster, client, tmp_path):
+    project = shutil.copytree(Path(__file__).with_name("bank"), tmp_path / "bank")
+    (project / "database.json").write_text(json.dumps(postgresql.django_settings))
+    z("-c", str(cluster.directory), "deploy", "prepared", cwd=project)
+    prepared = client.service("Prepared")
+    assert "division by zero" in str(prepared.divide_by_zero().exception(60))
+    assert prepared.names().result(60) == ["prepared"] * 3
+
+    postgresql.restart()
+    assert prepared.names().result(60) == [""] * 3
+    until(lambda: "connection_created" in z("-c", str(cluster.directory), "logs", "jobs").stdout)
 
 
 def test_overlapping_tasks_do_not_close_each_others_connection(client):

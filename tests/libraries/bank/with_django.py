@@ -211,20 +211,6 @@ class Ledger:
 
 
 @zcluster.service
-class Prepared:
-    def __init__(self):
-        for alias in connections:
-            query("set application_name = 'prepared'", using=alias)
-
-    def names(self):
-        return [query("show application_name", using=alias)[0][0] for alias in connections]
-
-    def divide_by_zero(self):
-        with transaction.atomic():
-            query("select 1 / 0")
-
-
-@zcluster.service
 class AsyncLedger:
     async def check(self):
         return await sync_to_async(use_both)()
