@@ -74,6 +74,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.jobs.definition import job
     from zcluster.jobs.direct import current_job
     from zcluster.jobs.info import JobInfo
+    from zcluster.lazy import LazyClient
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
     from zcluster.mapreduce.rows import rows
@@ -111,6 +112,7 @@ __all__ = [
     "JobCancelled",
     "JobFailed",
     "JobInfo",
+    "LazyClient",
     "Lease",
     "LeaseExpired",
     "LimitReached",
@@ -166,6 +168,7 @@ _MODULES = {
     "Job": "zcluster.jobs.client",
     "JobInfo": "zcluster.jobs.info",
     "Lease": "zcluster.client.kv.lease",
+    "LazyClient": "zcluster.lazy",
     "LocalCluster": "zcluster.admin.local",
     "ServiceHandle": "zcluster.services.handle",
     "TaskFuture": "zcluster.tasks.client.backend",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,8 +16,6 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
 from django.utils.module_loading import import_string
 
-from zcluster.api import Client, connect
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
 from zcluster.django.results import as_json, job_name, metadata_of, new_result, result_of, time_of, update
 from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
 from zcluster.jobs.children import ChildCall
@@ -29,10 +26,11 @@ from zcluster.jobs.options import checked_queue
 from zcluster.jobs.records import encode
 from zcluster.jobs.request import Options
 from zcluster.jobs.values import decode_plain
+from zcluster.lazy import LazyClient
 
 OPTIONS: Final = ("CLUSTER",)
 
-_clients: Final[dict[tuple[object, ...], Client]] = {}
+_clients: Final[dict[object, LazyClient]] = {}
 """Django makes a backend for each thread and each async request, so the clients are shared by the whole process."""
 
 
@@ -139,12 +137,11 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
     def _jobs(self) -> Iterator[Jobs]:
         """Yield the `jobs` of this process's shared client. Drop that client if its cluster is gone or replaced."""
         cluster = self.options.get("CLUSTER")
-        key = cluster, os.environ.get(DIRECTORY_VARIABLE), os.environ.get(NAME_VARIABLE)  # tests change these
-        client = _clients.get(key) or _clients.setdefault(key, connect(cluster))
+        client = _clients.get(cluster) or _clients.setdefault(cluster, LazyClient(cluster))
         try:
             yield client.jobs
         except (NotRunning, WrongCluster):  # the next call may find a new cluster of that name
-            if _clients.pop(key, None) is client:
+            if _clients.pop(cluster, None) is client:
                 client.close()
             raise
 

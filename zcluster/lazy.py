@@ -1,0 +1,142 @@
+"""`LazyClient`: a client that a program can create at import, before any cluster runs."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zcluster.api import AsyncClient, Client, connect
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.adapters.systems import Systems
+    from zcluster.client.kv.blocking import KV
+    from zcluster.jobs.client import Jobs
+    from zcluster.tasks.client.pool import TaskPool
+
+_HOME_VARIABLE: Final = "ZCLUSTER_HOME"
+
+
+class _Connection(NamedTuple):
+    """An ordinary client, and the values of the environment variables that have chosen its cluster."""
+
+    client: Client
+    environment: list[str | None]
+
+
+class LazyClient(Client):
+    """A `Client` that connects at its first use. Threads may share it, and a forked child connects anew.
+
+    >>> client = LazyClient()  # needs no cluster
+
+    Reading an attribute such as `jobs`, `kv` or `aio` counts as a use, and raises the errors of `connect`. The client
+    connects again after such an error, after `close`, and when the environment names another cluster, as it does for
+    each of zcluster's pytest fixtures. In the last case it closes the earlier connection.
+
+    Args:
+        name, kv, streams: see `connect`.
+    """
+
+    def __init__(
+        self,
+        name: str | os.PathLike[str] | None = None,
+        kv: str | os.PathLike[str] | None = None,
+        streams: str | None = None,
+    ) -> None:
+        self._arguments = (name, kv, streams)
+        self._variables = [_HOME_VARIABLE]
+        if name is None:
+            self._variables += [DIRECTORY_VARIABLE, NAME_VARIABLE]
+        self._connection: _Connection | None = None
+        self._locks: dict[int, threading.RLock] = {}
+        self._origin = None
+        self._options = {}
+        self._closed = False
+
+    def _lock(self) -> threading.RLock:
+        """Return this process's lock. Another thread may have held the parent's during a fork."""
+        return self._locks.setdefault(liveness.forks, threading.RLock())
+
+    def _connected(self) -> Client:
+        environment = [os.environ.get(variable) for variable in self._variables]
+        connection = self._connection
+        if connection is not None and connection.environment == environment:
+            return connection.client
+        with self._lock():
+            earlier = self._connection
+            if earlier is not None and earlier.environment == environment:
+                return earlier.client
+            name, kv, streams = self._arguments
+            client = connect(name, kv=kv, streams=streams)
+            self._connection = _Connection(client, environment)
+        if earlier is not None:
+            earlier.client.close()
+        return client
+
+    def __getattr__(self, name: str) -> Systems:
+        """Provide `systems`, which is a plain attribute of a `Client`."""
+        if name != "systems":
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return self._connected().systems
+
+    @property
+    def kv(self) -> KV:
+        """See Client.kv."""
+        client = self._connected()
+        with self._lock():  # or each of the first threads would open a connection
+            return client.kv
+
+    @property
+    def jobs(self) -> Jobs:
+        """See Client.jobs. A job or a job runner stays with the cluster that it comes from."""
+        _ = self.kv  # opened here, under the lock
+        return self._connected().jobs
+
+    @property
+    def aio(self) -> AsyncClient:
+        """See Client.aio."""
+        client = self._connected()
+        with self._lock():
+            return client.aio
+
+    @property
+    def pool(self) -> TaskPool:
+        """See Client.pool."""
+        client = self._connected()
+        with self._lock():
+            return client.pool
+
+    def close(self) -> None:
+        """Close the present connection, if there is one. A later use connects again."""
+        connection = self._connection
+        if connection is not None:
+            connection.client.close()  # its callbacks, such as a job runner's, still use this connection
+            self._connection = None
+
+    def call_at_close(self, callback: Callable[[], object]) -> None:
+        self._connected().call_at_close(callback)
+
+    def cancel_at_close(self, callback: Callable[[], object]) -> None:
+        connection = self._connection
+        if connection is not None:
+            connection.client.cancel_at_close(callback)
+
+    def for_jobs(self) -> Client:
+        return self._connected().for_jobs()
+
+    def _check_open(self) -> None:
+        """Do nothing, because the ordinary client checks itself."""
+
+    def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
+        return LazyClient, self._arguments
+
+    def __repr__(self) -> str:
+        connection = self._connection
+        state = "not connected" if connection is None else f"connected to {connection.client.address}"
+        return f"<zcluster.LazyClient, {state}>"
+
+    def _repr_html_(self) -> None:
+        """Let a notebook show `repr`, which does not connect."""
