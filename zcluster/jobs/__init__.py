@@ -15,6 +15,8 @@ Read in this order:
     scheduler     the decisions of a job runner: what to write, start and stop. Pure, like its parts: `workload`
                   (its own runs), `timetable` (schedules), `sweeper` (deletions) and `figures`
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
+    scout         a job runner's work beyond its queues: it stores its `declarations`, and finds jobs for `adoption`.
+                  `neighbours` and `board` keep limits and pauses across queues
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
     children      storing a workflow's children, and `child_retries`; `messages` has the values of `send`

@@ -159,6 +159,7 @@ class Backlog:
     Args:
         skip_delays: treat every delay, back-off and sleep as over. Timeouts of waits for a signal still apply.
         expires: function -> its `expires`.
+        is_guest: only adoptable jobs become ready.
     Attributes:
         active: the jobs that have a job runner, by id.
         active_by_function: their numbers.
@@ -168,9 +169,12 @@ class Backlog:
         totals: the number of jobs that were seen to end, by state.
         history: the done and cancelled jobs, until they are taken for deletion.
         expiring: function -> its waiting jobs that must begin by some time.
+        withheld: the functions whose adoptable jobs do not become ready.
     """
 
-    def __init__(self, skip_delays: bool = False, expires: Mapping[str, int] | None = None) -> None:
+    def __init__(
+        self, skip_delays: bool = False, expires: Mapping[str, int] | None = None, is_guest: bool = False
+    ) -> None:
         self.jobs: dict[str, Entry] = {}
         self.active: dict[str, Entry] = {}
         self.active_by_function: Counter[str] = Counter()
@@ -182,6 +186,9 @@ class Backlog:
         self.figures = Figures()
         self.history = Deadlines(_kept_until)
         self.expiring: defaultdict[str, Deadlines] = defaultdict(partial(Deadlines, self.begin_by))
+        self.withheld: set[str] = set()
+        self._is_guest = is_guest
+        self._unadopted: Counter[str] = Counter()
         self._skip_delays = skip_delays
         self._expires = expires or {}
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -269,6 +276,8 @@ class Backlog:
         if record.hidden and not record.ended:
             self._count_hook(entry, 1)
         if record.state == "waiting":
+            if not record.adoptable:
+                self._unadopted[record.function] += 1
             if record.expires or record.function in self._expires:
                 self.expiring[record.function].add(entry)
             if record.due and self._skip_delays and not _awaited_signal(record):
@@ -304,6 +313,8 @@ class Backlog:
             else:
                 self.history.discard(entry)
             return
+        if not record.adoptable and record.state == "waiting":
+            self._unadopted[record.function] -= 1
         if record.function in self.expiring:
             self.expiring[record.function].discard(entry)
         if record.hidden:
@@ -381,6 +392,9 @@ class Backlog:
         record = entry.record
         if entry.delayed or record.runner or record.state != "waiting":
             return False
+        is_withheld = record.function in self.withheld if record.adoptable else self._is_guest
+        if is_withheld:
+            return False
         if not record.key:
             return True
         line = self.lines[record.key]
@@ -391,6 +405,14 @@ class Backlog:
         if entry.current and not entry.offered and self._can_start(entry):
             entry.offered = True
             self._ready[entry.record.function].push(-entry.record.priority, entry.record.queued, entry)
+
+    def withhold(self, functions: set[str]) -> None:
+        """Set `withheld`, and offer the jobs that this releases."""
+        released = self.withheld - functions
+        self.withheld = functions
+        if released and not released.isdisjoint(self.functions()):
+            for entry in self.jobs.values():
+                self.offer(entry)
 
     def peek_ready(self, function: str) -> Entry | None:
         """Return the job of a function that should start next."""
@@ -451,8 +473,10 @@ class Backlog:
         totals = dict(sorted(self.totals.items()))
         failed_ids = [entry.id for entry in failures]
         oldest_due = min(due.values(), default=0)
+        self._unadopted = +self._unadopted
+        figures = self.figures.describe(due)
         return SummaryRecord(
-            FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, self.figures.describe(due)
+            FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, figures, unadopted=dict(self._unadopted)
         )
 
 

@@ -93,7 +93,7 @@ def schedule(
         new = StoredSchedule(
             FORMAT, job.function, arguments, *times, times.next_after(time.time_ns()), "", job.priority, job.hidden
         )
-        new = replace(new, texts=texts)
+        new = replace(new, texts=texts, adoptable=job.adoptable, lacks_priority=job.lacks_priority)
         value = existing.pop(key, None)
         if value is not None:
             old = records.STORED_SCHEDULE.read(key, value)
@@ -185,7 +185,8 @@ def _find_schedule(schedule: Function | str, value_bytes_max: int) -> Steps[_Sou
         stored = records.STORED_SCHEDULE.read(key, value)
         queue = key.removeprefix(records.ROOT).partition("/")[0]
         spec = JobSpec(stored.function, queue, stored.priority, hide_arguments=stored.hidden)
-        template = Template(spec, Options(key=records.stored_schedule_key(name)), value_bytes_max)
+        chosen = Options(key=records.stored_schedule_key(name), queue="" if stored.adoptable else queue)
+        template = Template(spec, chosen, value_bytes_max, is_declared=not stored.lacks_priority)
         return _Source(template, key, value, stored.arguments, stored.texts)
     known = definition.spec_of(definition.defined.get(name))
     if known is not None and known.schedule is not None:
@@ -217,6 +218,7 @@ def _declared(function: Function | str, name: str, queue: str, value_bytes_max: 
     """Read the schedule that a function declares with `cron` or `every`."""
     chosen = Options(queue=queue, key=records.schedule_key(name))
     template = yield from template_for(function, chosen, value_bytes_max)
+    template.record = replace(template.record, adoptable=True)  # the queue is the function's, and not a choice
     key = QueueKeys(queue).schedules + name
     return _Source(template, key, (yield from read(key)))
 

@@ -42,6 +42,7 @@ from zcluster.errors import (
 )
 from zcluster.jobs import logs, records, stacks
 from zcluster.jobs.backlog import Entry
+from zcluster.jobs.board import Board
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.execute import AttemptFailed, decode_report, unstartable
 from zcluster.jobs.journal import LOGGER
@@ -112,6 +113,7 @@ class QueueLoop:
     Args:
         presence: the job runner's, if the cluster's directory can prove deaths.
         count_workers: returns the current number of workers.
+        board: shared by the loops of one job runner.
 
     Attributes:
         registered: set once the loop has been in sync.
@@ -125,14 +127,17 @@ class QueueLoop:
         launchers: Mapping[str, Launcher],
         presence: Presence | None,
         count_workers: Callable[[], int],
+        board: Board,
     ) -> None:
         self.registered = threading.Event()
+        self.has_ended = False
         self.commits = 0
         self._kv = kv
         self._scheduler = scheduler
         self._launchers = launchers
         self._presence = presence
         self._count_workers = count_workers
+        self._board = board
         self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
@@ -145,6 +150,7 @@ class QueueLoop:
         self._owned: list[str] = []
         self._workers_at = self._warn_at = self._poll_until = 0.0
         self._interrupting = self._abandoned = False
+        board.join(scheduler.keys.queue, self._wake)
 
     # -- requests -----------------------------------------------------------------------------------------------------
     @property
@@ -183,6 +189,9 @@ class QueueLoop:
         """Ask the loop to set `idle` once it has seen all earlier writes, and no job runs or can start."""
         self._inbox.put((self._sync_then, (partial(self._idle_waiters.append, idle),)))
 
+    def _wake(self) -> None:
+        self._inbox.put((lambda: None, ()))
+
     def _sync_then(self, action: Callable[[], None]) -> None:
         """Call `action` once the scheduler has seen everything that was written before now."""
         self._after_sync.append(action)
@@ -209,6 +218,8 @@ class QueueLoop:
                     time.sleep(RETRY_S)
         finally:
             self._leave()
+            self._board.leave(scheduler.keys.queue)
+            self.has_ended = True
 
     def _has_drained(self) -> bool:
         """Return whether the loop may end: it is draining, and has neither a run nor a claim in doubt."""
@@ -242,6 +253,7 @@ class QueueLoop:
             return SLEEP_MAX_S
         while self._after_sync:
             self._after_sync.pop(0)()
+        scheduler.set_neighbours(self._board.neighbours(scheduler.keys.queue))
         self._act()
         poll_s = self._observe()
         self.registered.set()
@@ -250,11 +262,19 @@ class QueueLoop:
             self._commit(batch)
             if self._lease is not None and self._lease.alive:  # after a long pause, the claims may have been taken back
                 self._act()
+            self._maybe_publish()
+            return 0.0
+        if self._maybe_publish():  # a neighbour may have changed before it could know that this queue waits
             return 0.0
         if self._idle_waiters and scheduler.is_idle():
             self._report_idle()
         now = time.time_ns()
         return 0.0 if not scheduler.in_sync else max(0.0, min(poll_s, (scheduler.next_deadline(now) - now) / SECOND))
+
+    def _maybe_publish(self) -> bool:
+        """Show the queue to the other loops. Return whether they see a change."""
+        scheduler = self._scheduler
+        return scheduler.in_sync and self._board.maybe_publish(scheduler.keys.queue, scheduler.view())
 
     def _report_idle(self) -> None:
         """Set the events of `notify_when_idle`. If a commit has followed the last registration, sync again first."""

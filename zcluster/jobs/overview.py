@@ -85,12 +85,12 @@ def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecor
     return {runner_id: record for _, runner_id, record in sorted(runners)}
 
 
-def _deployed(runners: Runners) -> set[str]:
+def _deployed(runners: Runners, with_guests: bool = True) -> set[str]:
     """Return the names of the functions that these job runners have, without counting those that are draining."""
     functions: set[str] = set()
     for record in runners.values():
-        if not record.draining:
-            functions.update(record.functions)
+        if not record.draining and (with_guests or not record.adopts):
+            functions.update(record.functions, record.adopts)
     return functions
 
 
@@ -98,7 +98,7 @@ def waiting_for(queue: str, record: JobRecord, runners: Runners, is_paused: bool
     """Return a sentence that says why a job waits."""
     if record.state != "waiting":
         return ""
-    deployed = _deployed(runners)
+    deployed = _deployed(runners, with_guests=record.adoptable)
     wait = record.wait
     if not deployed:
         return f"queue {queue!r} has no job runner; start one: {DEPLOY}"
@@ -137,7 +137,7 @@ def queues(directory: str) -> Steps[list[QueueInfo]]:
     return infos
 
 
-def _stored_summary(keys: QueueKeys) -> Steps[SummaryRecord]:
+def stored_summary(keys: QueueKeys) -> Steps[SummaryRecord]:
     """Return the summary that a job runner has last written, or else an empty one."""
     value = yield from read(keys.summary)
     if value is not None:
@@ -154,8 +154,9 @@ def _count_jobs(summary: SummaryRecord) -> int:
 def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
     """Describe one queue. The counts come from its records if it is small, and else from the stored summary."""
     runners = yield from live_runners(keys, directory)
-    stored = yield from _stored_summary(keys)
+    stored = yield from stored_summary(keys)
     deployed = _deployed(runners)
+    adopted = deployed - _deployed(runners, with_guests=False)
     counted = None
     if not deployed or _count_jobs(stored) <= EXACT_MAX:
         counted = yield from _count_records(keys)
@@ -167,6 +168,7 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         counts["waiting"] += max(0, total - _count_jobs(summary))
     waiting = {function: counts.get("waiting", 0) for function, counts in summary.functions.items()}
     undeployed = {function: count for function, count in waiting.items() if count and function not in deployed}
+    undeployed |= {name: count for name, count in stored.unadopted.items() if name in adopted and waiting.get(name)}
     unstartable = {name: why for name, why in stored.unstartable.items() if waiting.get(name) and name in deployed}
     is_paused = (yield from read(keys.paused)) is not None
     unserved = counts["waiting"]
@@ -284,7 +286,7 @@ def _runner_infos(runners: Runners) -> list[RunnerInfo]:
                 pid=record.pid,
                 host=record.host,
                 modules=list(record.modules),
-                functions=sorted(record.functions),
+                functions=sorted(record.functions or record.adopts),
                 started_at=record.started / SECOND,
                 state=state,
                 outdated=record.level < records.LEVEL,

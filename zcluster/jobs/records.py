@@ -9,8 +9,10 @@
                         signal/REF/NAME      empty; the job REF has been sent a value, or its child has ended
                         summary              SummaryRecord
                         turn                 changes with every claim that a limit or a key depends on
+                        turn/FUNCTION        the same for a limit across queues; see `neighbours`
     zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
     zcluster/job-unique/QUEUE/TEXT           the REF of the job that was enqueued with `unique=TEXT`, until it ends
+    zcluster/job-functions/FUNCTION          Declaration
     zcluster/job-rates/FUNCTION              the time of the function's latest start, as decimal text
 
 REF names one life of a job: its creation time and its id. A job that reuses an id therefore inherits nothing.
@@ -32,6 +34,7 @@ from zcluster.errors import FormatTooNew, StorageError
 FORMAT: Final = 1
 ROOT: Final = "zcluster/jobs/"
 RATES: Final = "zcluster/job-rates/"
+DECLARATIONS: Final = "zcluster/job-functions/"
 LEVEL: Final = 1
 """What this release's job runners obey. Those of level 0 ignore pauses and stored schedules, and drop the fields of a
 job after `reserve`."""
@@ -113,6 +116,8 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         parked: it is waiting, although its `runner` has a task for it in line for a worker; see `transitions.park`.
         final: its latest failure is one that a retry cannot help, such as `Abort`.
         texts: the arguments as they were typed, if they are from a command line; see `shell_arguments`.
+        adoptable: its queue was not chosen, so it follows its function; see `adoption`.
+        lacks_priority: its priority was neither chosen nor known, so its job runner fills it in.
     """
 
     format: int
@@ -153,6 +158,8 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     parked: bool = False
     final: bool = False
     texts: bytes = b""
+    adoptable: bool = False
+    lacks_priority: bool = False
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -177,6 +184,8 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         imported: those of its functions that are defined outside its modules.
         hidden: those of its functions that have `hide_arguments`.
         level: see LEVEL.
+        limited: those of its functions that have `concurrency`.
+        adopts: its functions, if it is a guest in this queue; see `adoption`. `functions` is then empty.
     """
 
     format: int
@@ -191,6 +200,19 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     imported: frozenset[str] = frozenset()
     hidden: frozenset[str] = frozenset()
     level: int = 0
+    limited: frozenset[str] = frozenset()
+    adopts: frozenset[str] = frozenset()
+
+
+class Declaration(msgspec.Struct, frozen=True, array_like=True):
+    """The options of a function for new jobs. `imported`: the job runner that stored them only imports it."""
+
+    format: int
+    queue: str
+    priority: int
+    hidden: bool
+    keep: int
+    imported: bool
 
 
 def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
@@ -198,12 +220,19 @@ def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
 
     The oldest job runner of the module that defines a function runs it. If all only import the function, the newest
     one does. Either way, a deploy never leaves a function to an older copy in the job runner of another module.
+    A guest runs only the functions that no other job runner has.
     """
+    guests = {runner_id: record for runner_id, record in runners.items() if record.adopts}
+    hosts = {runner_id: record for runner_id, record in runners.items() if not record.adopts}
+    return _owners_among(guests) | _owners_among(hosts)
+
+
+def _owners_among(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
     by_age = sorted((record.started, runner_id, record) for runner_id, record in runners.items() if not record.draining)
     importers: dict[str, str] = {}
     definers: dict[str, str] = {}
     for _, runner_id, record in by_age:
-        for function in record.functions:
+        for function in record.functions or record.adopts:
             if function in record.imported:
                 importers[function] = runner_id
             else:
@@ -229,7 +258,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     """A schedule that was made at run time. `cron`, `timezone` and `every` are those of a `schedule.Schedule`.
 
     Attributes:
-        arguments, texts: those of each job.
+        arguments, texts, adoptable, lacks_priority: those of each job.
         next, job: as in a ScheduleRecord.
     """
 
@@ -244,6 +273,8 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     priority: int = 0
     hidden: bool = False
     texts: bytes = b""
+    adoptable: bool = False
+    lacks_priority: bool = False
 
 
 class PauseRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -284,6 +315,7 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         figures: by function. A new senior job runner adds to those of its predecessor.
         unstartable: function -> why its latest job could not be started.
+        unadopted: function -> its waiting jobs that are not `adoptable`.
     """
 
     format: int
@@ -294,6 +326,7 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
     totals: dict[str, int]
     figures: dict[str, FunctionFigures] = {}
     unstartable: dict[str, str] = {}
+    unadopted: dict[str, int] = {}
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -351,6 +384,7 @@ def _format_of(value: bytes) -> int:
 
 JOB: Final = Reader(JobRecord)
 RUNNER: Final = Reader(RunnerRecord)
+DECLARATION: Final = Reader(Declaration)
 SCHEDULE: Final = Reader(ScheduleRecord)
 STORED_SCHEDULE: Final = Reader(StoredSchedule)
 PAUSE: Final = Reader(PauseRecord)
@@ -416,6 +450,7 @@ class QueueKeys:
         self.gave_way = prefix + "gave-way"
         self.summary = prefix + "summary"
         self.turn = prefix + "turn"
+        self.turns = prefix + "turn/"
 
     def signal(self, ref: str, name: str) -> str:
         return f"{self.signals}{ref}/{name}"

@@ -146,6 +146,7 @@ class Template:
     Args:
         function: a job function, or the spec that stands for one which is only known by name.
         value_bytes_max: the store's limit.
+        is_declared: False if the spec has only defaults, because nothing is known of the function.
 
     Attributes:
         result_signature: converts the result; None if it is unknown, as when `enqueue` may return another job.
@@ -156,7 +157,9 @@ class Template:
         InvalidInput: The options have `replace` without a `key`.
     """
 
-    def __init__(self, function: Function | JobSpec, chosen: Options, value_bytes_max: int) -> None:
+    def __init__(
+        self, function: Function | JobSpec, chosen: Options, value_bytes_max: int, is_declared: bool = True
+    ) -> None:
         if chosen.replace and not chosen.key:
             raise InvalidInput("replace=True needs a key, which says which jobs are replaced")
         spec = function if isinstance(function, JobSpec) else required_spec(function)
@@ -183,6 +186,8 @@ class Template:
             hidden=spec.hide_arguments,
             expires=chosen.expires,
             keep_failed=spec.keep_failed,
+            adoptable=not chosen.queue,
+            lacks_priority=chosen.priority is None and not is_declared,
         )
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:

@@ -7,21 +7,26 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
+
+from msgspec.structs import replace
 
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
 from zcluster.jobs import definition, failure_hooks, options, room
+from zcluster.jobs.board import Board
 from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.journal import LOGGER
-from zcluster.jobs.launch import Fork, Launchers
+from zcluster.jobs.launch import Fork, Launcher, Launchers
 from zcluster.jobs.loop import QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
+from zcluster.jobs.scout import Scout
 from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
@@ -125,7 +130,7 @@ class JobRunner:
         self._workers = 1
         if self._spec is not None:
             require_workers(self._spec)
-        self._requests: queue.SimpleQueue[Literal["stop", "loop ended"]] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[Literal["stop", "loop began", "loop ended"]] = queue.SimpleQueue()
         self._ended = threading.Event()
         self._error: BaseException | None = None
         self._presence: Presence | None = None
@@ -136,14 +141,30 @@ class JobRunner:
                 directory = self._spec.directory
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
-        self._loops = [self._new_loop(name, code, skip_delays) for name in self.queues]
+        self._queue_launchers: dict[str, dict[str, Launcher]] = {}  # a guest that returns reuses them
+        self._board = Board()
+        self._served = [self._new_loop(code, skip_delays, name) for name in self.queues]
+        specs = {name: required_spec(function) for name, function in code.functions.items()}
+        start_guest = partial(self._start_guest, code, skip_delays)
+        self._scout = Scout(client.kv, specs, code.own, self.queues, directory, self._board, start_guest)
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
         _started.add(self)
         client.call_at_close(self.stop)
         threading.Thread(target=self._supervise, name="zcluster-jobs", daemon=True).start()
 
-    def _new_loop(self, name: str, code: Code, skip_delays: bool) -> QueueLoop:
+    @property
+    def _loops(self) -> list[QueueLoop]:
+        return [*self._served, *self._scout.guests.values()]
+
+    def _start_guest(self, code: Code, skip_delays: bool, name: str) -> QueueLoop:
+        """Start a loop in a queue that the job runner does not serve; see `adoption`."""
+        loop = self._new_loop(code, skip_delays, name)
+        self._requests.put("loop began")
+        self._start_loop(loop)
+        return loop
+
+    def _new_loop(self, code: Code, skip_delays: bool, name: str) -> QueueLoop:
         """Build the scheduler, the launchers and the loop of the queue `name`."""
         specs = {name: required_spec(function) for name, function in code.functions.items()}
         identity = RunnerRecord(
@@ -156,6 +177,8 @@ class JobRunner:
             present=self._presence is not None,
             imported=frozenset(specs.keys() - code.own),
         )
+        if name not in self.queues:
+            identity = replace(identity, functions={}, adopts=frozenset(specs))
         if self._spec is None:
             specs = {function: _for_adapter(spec) for function, spec in specs.items()}
             operations_max = ADAPTER_OPERATIONS_MAX
@@ -175,8 +198,10 @@ class JobRunner:
         )
         reserved = self._launchers.reserved(name)
         count_workers = (lambda: reserved) if reserved else self._count_workers
-        launchers = self._launchers.for_queue(name, specs, count_workers)
-        return QueueLoop(self._client.kv, scheduler, launchers, self._presence, count_workers)
+        if name not in self._queue_launchers:
+            self._queue_launchers[name] = self._launchers.for_queue(name, specs, count_workers)
+        launchers = self._queue_launchers[name]
+        return QueueLoop(self._client.kv, scheduler, launchers, self._presence, count_workers, self._board)
 
     def _count_workers(self) -> int:
         """Return the number of workers, which `scale` may have changed, or else the last one known."""
@@ -194,7 +219,8 @@ class JobRunner:
         alive = len(self._loops)
         give_up_at = None
         for loop in self._loops:
-            threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
+            self._start_loop(loop)
+        threading.Thread(target=self._run_scout, name="zcluster-jobs-scout", daemon=True).start()
         if self._spec is not None:
             threading.Thread(
                 target=self._watch_fill, args=(self._spec,), name="zcluster-jobs-room", daemon=True
@@ -205,15 +231,19 @@ class JobRunner:
             except queue.Empty:
                 if give_up_at is not None:
                     break
-                if all(loop.registered.is_set() for loop in self._loops):
+                if self._scout.has_begun and all(loop.registered.is_set() for loop in self._served):
                     self.ready.set()
                 continue
-            if request == "loop ended":
+            if request == "loop began":
+                alive += 1
+            elif request == "loop ended":
                 alive -= 1
             if give_up_at is None and (request == "stop" or self._error is not None):
                 give_up_at = monotonic() + STOP_S
+                self._scout.stop()
                 for loop in self._loops:
                     threading.Thread(target=loop.interrupt, name="zcluster-cancel", daemon=True).start()
+        self._scout.stop()
         for loop in self._loops:
             loop.abandon()
         self._launchers.close()
@@ -237,14 +267,28 @@ class JobRunner:
             return None
         return 0.005
 
+    def _start_loop(self, loop: QueueLoop) -> None:
+        threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
+
+    def _run_scout(self) -> None:
+        """Run the scout on this thread. Its error stops the job runner, as that of a loop does."""
+        try:
+            self._scout.run()
+        except BaseException as error:
+            self._note_error(error)
+            self._requests.put("stop")
+
+    def _note_error(self, error: BaseException) -> None:
+        if not isinstance(error, Closed):
+            LOGGER.error("a job runner has stopped because of an error", exc_info=error)
+        self._error = self._error or error
+
     def _run_loop(self, loop: QueueLoop) -> None:
         """Run a queue's loop on this thread. Keep the first error of any loop, and tell `_supervise` of the end."""
         try:
             loop.run()
         except BaseException as error:
-            if not isinstance(error, Closed):
-                LOGGER.exception("a job runner has stopped because of an error")
-            self._error = self._error or error
+            self._note_error(error)
         finally:
             self._requests.put("loop ended")
 
@@ -256,6 +300,7 @@ class JobRunner:
 
     def drain(self) -> None:
         """Hand over to other job runners at once, and end when the running jobs have. Safe in a signal handler."""
+        self._scout.stop()
         for loop in self._loops:
             loop.drain()
 
@@ -283,22 +328,31 @@ class JobRunner:
     def wait_idle(self, timeout: float | None = None) -> bool:
         """Wait until none of its jobs is running or ready to start, and return whether that happened in time."""
         deadline = None if timeout is None else monotonic() + timeout
+        if not self._wait_for(self._scout.search_now(), deadline, lambda: self._scout.is_stopped):
+            return False
         while True:
-            commits = [loop.commits for loop in self._loops]
+            progress = self._progress()
             for loop in self._loops:
                 idle = threading.Event()
                 loop.notify_when_idle(idle)
-                if not self._wait_for(idle, deadline):
+                if not self._wait_for(idle, deadline, partial(self._has_left, loop)):
                     return False
-            if len(self._loops) == 1 or commits == [loop.commits for loop in self._loops]:
+            if len(self._loops) == 1 or progress == self._progress():
                 return True
+
+    def _progress(self) -> list[int]:
+        """Return counts that change whenever one loop may have given work to another."""
+        return [self._board.changes, *(loop.commits for loop in self._loops)]
+
+    def _has_left(self, loop: QueueLoop) -> bool:
+        return loop.has_ended and loop not in self._served
 
     def skip_delays(self) -> None:
         """End every delay, back-off, sleep and timeout of `receive` that is pending now. For tests."""
         for loop in self._loops:
             done = threading.Event()
             loop.skip_delays(done)
-            self._wait_for(done, None)
+            self._wait_for(done, None, partial(self._has_left, loop))
 
     def wait_ready(self, timeout: float | None = START_S) -> bool:
         """Wait for `ready`, and return whether it is set.
@@ -309,8 +363,10 @@ class JobRunner:
         deadline = None if timeout is None else monotonic() + timeout
         return self._wait_for(self.ready, deadline)
 
-    def _wait_for(self, event: threading.Event, deadline: float | None) -> bool:
-        """Wait for an event until a monotonic deadline, and return whether it is set.
+    def _wait_for(
+        self, event: threading.Event, deadline: float | None, is_moot: Callable[[], bool] = lambda: False
+    ) -> bool:
+        """Wait for an event until a monotonic deadline, and return whether it is set or `is_moot`.
 
         Raises:
             Closed: The job runner has ended. If an error has ended it, that error is raised instead.
@@ -323,6 +379,8 @@ class JobRunner:
                 return True
             if self.wait(0):
                 raise Closed("this job runner has ended; start another with client.jobs.run()")
+            if is_moot():
+                return True
             if deadline is not None and monotonic() >= deadline:
                 return False
 

@@ -16,6 +16,7 @@ Rules:
   * Every claim compares the queue's `paused` key, so no job begins after a pause, whatever the scheduler has seen.
   * Limits and keys are computed from the records, so they count the runs of all job runners. A claim that depends on
     them also swaps the queue's `turn` key, so it fails if the scheduler has missed another such claim.
+  * `concurrency` and pauses also reach across queues; see `neighbours`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from zcluster.base.types import MS, SECOND
 from zcluster.jobs import rate, records, transitions
 from zcluster.jobs.backlog import Backlog, Deadlines, Entry, Rank, ready_rank
 from zcluster.jobs.definition import JobSpec
+from zcluster.jobs.neighbours import Neighbours, QueueView, Usage
 from zcluster.jobs.records import JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.sweeper import Sweeper
@@ -51,11 +53,12 @@ WRITE_OPERATIONS_MAX: Final = 7
 
 
 class Deployed(NamedTuple):
-    """A function that the job runner has. `priority` is that of the jobs of its schedule."""
+    """A function that the job runner has. `home` is its own queue, unless that is the scheduler's."""
 
     policy: Policy
     schedule: Schedule | None = None
     priority: int = 0
+    home: str = ""
 
     @classmethod
     def of(cls, spec: JobSpec, queue: str) -> Deployed:
@@ -63,7 +66,9 @@ class Deployed(NamedTuple):
         interval = 0 if spec.rate is None else rate.start_interval(spec.rate)
         shared = {name: getattr(spec, name) for name in Policy._fields if name != "start_interval"}
         policy = Policy(start_interval=interval, **shared)
-        return cls(policy, spec.schedule if spec.queue == queue else None, spec.priority)
+        if spec.queue == queue or spec.name.startswith(records.HOOK_PREFIX):  # a hook is at home in every queue
+            return cls(policy, spec.schedule, spec.priority)
+        return cls(policy, None, spec.priority, spec.queue)
 
 
 class Batch:
@@ -74,6 +79,7 @@ class Batch:
     Attributes:
         popped, expired: the jobs that left the backlog's ready and expiring jobs for it.
         turn, unpaused: the conditions of its claims.
+        conditions: further ones that concern other queues, by key.
     """
 
     def __init__(self, operations_max: int, writes_max: int, write_operations_max: int) -> None:
@@ -83,6 +89,7 @@ class Batch:
         self.keys: set[str] = set()
         self.turn: Write | None = None
         self.unpaused: Write | None = None
+        self.conditions: dict[str, Write] = {}
         self.is_full = False
         self._operations_left = operations_max - 4 - write_operations_max  # the registration and the conditions
         self._writes_max = writes_max
@@ -90,7 +97,17 @@ class Batch:
 
     def all_writes(self) -> list[Write]:
         """Return the writes, followed by the conditions of the claims."""
-        return [*self.writes, *filter(None, (self.turn, self.unpaused))]
+        return [*self.writes, *filter(None, (self.turn, self.unpaused)), *self.conditions.values()]
+
+    def maybe_require(self, conditions: list[Write]) -> bool:
+        """Add the conditions of the next write. Return False if that write would then not fit."""
+        new = {write.key: write for write in conditions if write.key not in self.conditions}
+        operations = sum(1 if write.is_check else 2 for write in new.values())
+        if self.writes and operations > self._operations_left:
+            return False
+        self._operations_left -= operations
+        self.conditions |= new
+        return True
 
     def add(self, write: Write) -> None:
         self.writes.append(write)
@@ -137,7 +154,8 @@ class Scheduler:
         self._values: dict[str, bytes] = {}  # the keys of the queue, except its jobs
         policies = {name: one.policy for name, one in functions.items()}
         declared = {name: Declared(one.schedule, one.priority) for name, one in functions.items() if one.schedule}
-        self.backlog = Backlog(skip_delays, {name: one.expires for name, one in policies.items() if one.expires})
+        expires = {name: one.expires for name, one in policies.items() if one.expires}
+        self.backlog = Backlog(skip_delays, expires, is_guest=bool(identity.adopts))
         self.workload = Workload(runner_id, policies, self.backlog.jobs)
         self.sweeper = Sweeper(self.keys, self._values, self.backlog)
         self._timetable = Timetable(self.keys, policies, declared, self._values, self.backlog)
@@ -148,7 +166,11 @@ class Scheduler:
         self.owned: list[str] = []
         self.is_senior = False
         hidden = frozenset(name for name, one in functions.items() if one.policy.hide_arguments)
-        self._identity = replace(identity, hidden=hidden, level=records.LEVEL)
+        limited = frozenset(name for name, one in policies.items() if one.concurrency)
+        self._identity = replace(identity, hidden=hidden, level=records.LEVEL, limited=limited)
+        self._limit_keepers: dict[str, str] = {}  # limited function -> its owner, if that one has a limit too
+        self._neighbours = Neighbours({})
+        self._homes = {name: one.home for name, one in functions.items() if one.home}
         self._functions = functions
         self._operations_max = self._writes_max = operations_max
         self._attempts_max = attempts_max
@@ -240,6 +262,8 @@ class Scheduler:
         if value is None or record is None:
             self.backlog.remove(job_id)
         else:
+            if record.lacks_priority and record.function in self._functions:  # stored with the job's next change
+                record = replace(record, priority=self._functions[record.function].priority, lacks_priority=False)
             self.backlog.put(job_id, value, record)
         if self._lean:
             self._lean.discard(self.keys.jobs + job_id)
@@ -257,6 +281,7 @@ class Scheduler:
         runners = self.runners | {self.id: self._identity}
         owners = records.owners(runners)
         self.owned = [function for function in self._functions if owners.get(function) == self.id]
+        self._limit_keepers = {name: owner for name, owner in owners.items() if name in runners[owner].limited}
         ages = [(one.started, name) for name, one in runners.items() if not one.draining]
         self.is_senior = not self.draining and min(ages) == (self._identity.started, self.id)
 
@@ -287,6 +312,26 @@ class Scheduler:
             self._not_before[run.function] = outcome.pause_until
             if outcome.reason:
                 self._unstartable[run.function] = outcome.reason
+
+    def set_neighbours(self, neighbours: Neighbours) -> None:
+        """Take the latest views of the job runner's other queues."""
+        self._neighbours = neighbours
+        self.backlog.withhold({name for name, home in self._homes.items() if not neighbours.is_open(home)})
+
+    def view(self) -> QueueView:
+        """Return what the schedulers of the other queues must know of this one. Call it only while in sync."""
+        usages = {}
+        room = self.workload.room(self.workers)
+        for function in self._identity.limited:
+            owner = self._limit_keepers.get(function)
+            can_claim = owner == self.id and not self.draining and not self.is_paused
+            entry = None
+            if can_claim and room[self.workload.lanes[function]] > 0:
+                entry = self.backlog.peek_ready(function)
+            next_rank = None if entry is None else ready_rank(entry)
+            turn = self._values.get(self.keys.turns + function)
+            usages[function] = Usage(self.backlog.active_by_function[function], turn, owner, next_rank)
+        return QueueView(self.is_paused, usages)
 
     def runner_died(self, runner_id: str) -> None:
         """Take the proof that another job runner is dead, so that its lease need not run out."""
@@ -437,6 +482,8 @@ class Scheduler:
             policy = self._functions[record.function].policy
             if room[lanes[record.function]] <= 0:
                 continue
+            if self._neighbours.views and not batch.maybe_require(self._conditions_across_queues(record)):
+                return
             backlog.pop_ready(entry)
             is_suspect = record.interruptions >= SUSPECT_INTERRUPTIONS
             has_suspect = has_suspect or (is_suspect and self._is_suspect_active())
@@ -456,6 +503,17 @@ class Scheduler:
                 has_suspect = has_suspect or is_suspect
             self._push_first(firsts, record.function, claimed[record.function], now)
 
+    def _conditions_across_queues(self, record: JobRecord) -> list[Write]:
+        """Return what the claim of a job must compare and swap because of the other queues."""
+        function = record.function
+        conditions = []
+        if record.adoptable and function in self._homes:
+            conditions.append(transitions.unpaused(QueueKeys(self._homes[function])))
+        if function in self._identity.limited:
+            conditions.append(self._next_turn(self.keys.turns + function))
+            conditions += self._neighbours.conditions(function)
+        return conditions
+
     def _add_claim(self, batch: Batch, entry: Entry, policy: Policy, now: int) -> None:
         """Add a job's claim to the batch, with its conditions: the queue is not paused, and no claim was missed."""
         record = entry.record
@@ -466,7 +524,7 @@ class Scheduler:
             earliest = max(self._not_before.get(record.function, 0), now - 2 * MS)
             self._not_before[record.function] = earliest + policy.start_interval
         if (policy.concurrency or record.key) and batch.turn is None:
-            batch.turn = self._next_turn()
+            batch.turn = self._next_turn(self.keys.turn)
 
     def _push_first(self, firsts: list[tuple[Rank, Entry]], function: str, claimed: int, now: int) -> None:
         """Add a function's next job to the candidates, if its limits allow one more than those `claimed` already."""
@@ -474,17 +532,21 @@ class Scheduler:
         if entry is None or self._not_before.get(function, 0) > now:
             return
         concurrency = self._functions[function].policy.concurrency
-        if not concurrency or self.backlog.active_by_function[function] + claimed < concurrency:
-            heapq.heappush(firsts, (ready_rank(entry), entry))
+        rank = ready_rank(entry)
+        if concurrency:
+            share = self._neighbours.share(function, concurrency, rank, self.runners)
+            if self.backlog.active_by_function[function] + claimed >= share:
+                return
+        heapq.heappush(firsts, (rank, entry))
 
     def _is_suspect_active(self) -> bool:
         """Return whether any job runner has a job that has lost several job runners in a row."""
         return any(entry.record.interruptions >= SUSPECT_INTERRUPTIONS for entry in self.backlog.active.values())
 
-    def _next_turn(self) -> Write:
-        """Return a swap of the queue's `turn` key. It fails if another job runner has swapped it unseen."""
+    def _next_turn(self, key: str) -> Write:
+        """Return a swap of a turn key. It fails if another job runner has swapped it unseen."""
         self._turns += 1
-        return Write(self.keys.turn, self._values.get(self.keys.turn), f"{self.id} {self._turns:016x}".encode())
+        return Write(key, self._values.get(key), f"{self.id} {self._turns:016x}".encode())
 
     def _summarize(self) -> Iterator[Write]:
         """Yield the write of the queue's summary, if that has changed."""
@@ -548,7 +610,9 @@ class Scheduler:
             return Actions([], [], [])
         actions = self.workload.take_actions(now)
         if self.workload.parked:
-            actions.recall.extend(self.workload.recall_parked(math.inf if self.is_paused else self._top_priority(now)))
+            parked = (run.claim.record for run in self.workload.parked.values())
+            is_held = self.is_paused or any(one.adoptable and one.function in self.backlog.withheld for one in parked)
+            actions.recall.extend(self.workload.recall_parked(math.inf if is_held else self._top_priority(now)))
         return actions
 
     def _top_priority(self, now: int) -> float:

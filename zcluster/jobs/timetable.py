@@ -118,7 +118,8 @@ class Timetable:
                     continue
                 job_id = _job_id(function, stored.next)
                 priority = self._schedules[function].priority
-                job = self._job(job_id, JobRecord(FORMAT, function, now, now, NO_ARGUMENTS, 0, priority, line))
+                record = JobRecord(FORMAT, function, now, now, NO_ARGUMENTS, 0, priority, line, adoptable=True)
+                job = self._job(job_id, record)
             following = ScheduleRecord(FORMAT, schedule.text, schedule.timezone, schedule.next_after(now), job_id)
             yield Write(key, self._values.get(key), records.encode(following), others=job)
 
@@ -135,6 +136,7 @@ class Timetable:
         key = self._keys.stored_schedules + name
         job_id = _job_id(name, stored.next, "schedule:")
         record = JobRecord(FORMAT, stored.function, now, now, stored.arguments, 0, stored.priority, line)
+        record = replace(record, adoptable=stored.adoptable, lacks_priority=stored.lacks_priority)
         job = self._job(job_id, replace(record, hidden=stored.hidden, texts=stored.texts))
         return Write(key, self._values[key], records.encode(replace(stored, next=following, job=job_id)), others=job)
 

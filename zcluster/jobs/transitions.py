@@ -444,7 +444,7 @@ def with_hooks(keys: QueueKeys, job_id: str, write: Write, hooks: Sequence[str],
     arguments = encode(((keys.queue, job_id, write.value, traceback), {}))
     others = write.others
     for number, hook in enumerate(hooks):
-        record = JobRecord(FORMAT, hook, now, now, arguments, 0, HOOK_PRIORITY, hidden=True)
+        record = JobRecord(FORMAT, hook, now, now, arguments, 0, HOOK_PRIORITY, hidden=True, adoptable=failed.adoptable)
         others += new_job(keys, hook_id(job_id, failed, number), record)
     return replace(write, others=others)
 

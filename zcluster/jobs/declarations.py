@@ -1,0 +1,76 @@
+"""The options of a function that `enqueue` needs, for programs that know only its name. As steps.
+
+A job runner stores them when it starts, and nothing deletes them. So they also apply while it restarts, after an
+undeploy, and after a restore. All other options take effect when a job runner claims the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+from functools import partial
+from typing import Final
+
+from zcluster.coordination.steps import Steps
+from zcluster.jobs import records, room
+from zcluster.jobs.definition import JobSpec
+from zcluster.jobs.overview import listing, live_runners, read
+from zcluster.jobs.records import DECLARATIONS, FORMAT, Declaration, QueueKeys, RunnerRecord
+from zcluster.jobs.transitions import Write
+
+WRITES_MAX: Final = 4
+"""In one transaction, which then has no more operations than that of a single job."""
+
+
+def store(specs: Collection[JobSpec], own: Container[str]) -> Steps[None]:
+    """Store the declarations that have changed.
+
+    Args:
+        own: the functions that the job runner's modules define. An import may be an older copy, so it does not replace
+            the declaration of a module that defines the function.
+    """
+    while True:  # the next round repeats the writes whose comparison has failed
+        stored = yield from listing(DECLARATIONS)
+        writes = []
+        for spec in specs:
+            key = DECLARATIONS + spec.name
+            is_imported = spec.name not in own
+            new = Declaration(FORMAT, spec.queue, spec.priority, spec.hide_arguments, spec.keep, is_imported)
+            old = records.DECLARATION.try_read(stored.get(key, b""))
+            if new != old and (old is None or old.imported or not is_imported):
+                writes.append(Write(key, stored.get(key), records.encode(new)))
+        outcomes = []
+        for start in range(0, len(writes), WRITES_MAX):
+            outcomes.append((yield partial(room.transact, writes[start : start + WRITES_MAX])))
+        if all(outcomes):
+            return
+
+
+def load(function: str) -> Steps[Declaration | None]:
+    """Return the stored declaration of a function, if it has one that this release can read."""
+    value = yield from read(DECLARATIONS + function)
+    return records.DECLARATION.try_read(value or b"")
+
+
+def find_spec(function: str, queues: Collection[str]) -> Steps[JobSpec | None]:
+    """Return what the store knows of a function's options, or None if it has never had a job runner.
+
+    The record of the job runner that now runs the function in `queues` counts most. One of an earlier release stores
+    no declarations, and one that has only stood by may have stored others.
+    """
+    spec = None
+    declared = yield from load(function)
+    if declared is not None:
+        spec = JobSpec(function, declared.queue, declared.priority, keep=declared.keep, hide_arguments=declared.hidden)
+    runners: dict[str, RunnerRecord] = {}
+    for queue in queues:
+        registered = yield from live_runners(QueueKeys(queue), "")
+        runners |= {name: runner for name, runner in registered.items() if function in runner.functions}
+    owner = records.owners(runners).get(function)
+    if owner is None and spec is None:
+        owner = next(iter(runners), None)  # it is draining
+    if owner is None:
+        return spec
+    spec = spec or JobSpec(function)
+    queue, priority = runners[owner].functions[function]
+    is_hidden = spec.hide_arguments or function in runners[owner].hidden
+    return spec._replace(queue=queue, priority=priority, hide_arguments=is_hidden)
