@@ -5,6 +5,9 @@
 
 Everything here is derived from the stored records, so any job runner arrives at the same state. An `Entry` is one
 version of a job. The heaps are not searched when a job changes: they skip entries that are no longer `current`.
+
+After the clock was set back, some records are *misdated*: they were written in the future. Nobody knows which time is
+wrong, so they stay as they are. Each of their durations also gets a `Countdown`, and new jobs line up behind them.
 """
 
 from __future__ import annotations
@@ -14,13 +17,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from zcluster.jobs.figures import Figures
-from zcluster.jobs.records import FORMAT, JobRecord, SummaryRecord, hooked_id, id_of, reference
-from zcluster.jobs.schedule import NEVER
+from zcluster.jobs.records import ENDED, FORMAT, JobRecord, SummaryRecord, hooked_id, id_of, reference
+from zcluster.jobs.schedule import CLOCK_TOLERANCE, NEVER
 from zcluster.jobs.transitions import begin_by
 
 KEPT_MAX: Final = 100_000
@@ -35,22 +38,35 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
     Attributes:
         value: the stored bytes of `record`.
+        place: its position in the order. That is `record.queued`, unless it has arrived after a misdated job.
         current: no newer version is known.
         timed_out: `record.due` has come.
         delayed: it waits for a time or a signal.
         offered: it is in a heap of ready jobs.
+        overdue: a countdown has brought on its expiry or its deletion.
     """
 
     id: str
     value: bytes
     record: JobRecord
+    place: int = 0
     current: bool = True
     timed_out: bool = False
     delayed: bool = False
     offered: bool = False
+    overdue: bool = False
 
     def __lt__(self, other: Entry) -> bool:
         return False  # versions of one job may have the same rank in a heap
+
+
+class Countdown(NamedTuple):
+    """A duration that begins at `written`, in the future, and is therefore counted from when that was noticed."""
+
+    ends_at: int
+    written: int
+    kind: Literal["delay", "expiry", "keep"]
+    entry: Entry
 
 
 class Heap:
@@ -93,10 +109,16 @@ class Deadlines:
 
     def add(self, entry: Entry) -> None:
         """Add an entry, unless its time is NEVER or its job is a member already."""
-        time = self._time_of(entry.record)
+        time = 0 if entry.overdue else self._time_of(entry.record)
         if time != NEVER and entry.id not in self._members:
             self._members[entry.id] = entry
             self._heap.push(time, entry.record.queued, entry)
+
+    def make_overdue(self, entry: Entry) -> None:
+        """Let the time of an entry come at once."""
+        entry.overdue = True
+        if self._members.pop(entry.id, None) is not None:
+            self.add(entry)
 
     def discard(self, entry: Entry) -> None:
         self._members.pop(entry.id, None)
@@ -111,7 +133,7 @@ class Deadlines:
         entry = self.first()
         if entry is None:
             return NEVER
-        return self._time_of(entry.record)
+        return 0 if entry.overdue else self._time_of(entry.record)
 
     def pop(self) -> Entry:
         entry = self.first()
@@ -142,7 +164,7 @@ class Line:
 
 def ready_rank(entry: Entry) -> Rank:
     """Return the sort key of ready jobs: the highest priority first, and then the oldest."""
-    return -entry.record.priority, entry.record.queued, entry.id
+    return -entry.record.priority, entry.place, entry.id
 
 
 def _kept_until(record: JobRecord) -> int:
@@ -170,6 +192,8 @@ class Backlog:
         history: the done and cancelled jobs, until they are taken for deletion.
         expiring: function -> its waiting jobs that must begin by some time.
         withheld: the functions whose adoptable jobs do not become ready.
+        now: the time of day, as last seen.
+        is_loading: jobs are put in the order of a listing, and not in that of their arrival.
     """
 
     def __init__(
@@ -187,6 +211,10 @@ class Backlog:
         self.history = Deadlines(_kept_until)
         self.expiring: defaultdict[str, Deadlines] = defaultdict(partial(Deadlines, self.begin_by))
         self.withheld: set[str] = set()
+        self.now = NEVER
+        self.is_loading = False
+        self._countdowns: list[Countdown] = []  # a heap
+        self._last_place = self._last_moved_place = 0
         self._is_guest = is_guest
         self._unadopted: Counter[str] = Counter()
         self._skip_delays = skip_delays
@@ -205,6 +233,10 @@ class Backlog:
         """Record a new version of a job, which replaces the previous one in all indexes."""
         entry = Entry(job_id, value, record)
         old = self.jobs.get(job_id)
+        if old is not None and old.record.queued == record.queued:
+            entry.place = old.place
+        elif not record.ended:
+            entry.place = self._next_place(record.queued)
         self.jobs[job_id] = entry
         if old is not None:
             self._unindex(old)
@@ -214,6 +246,8 @@ class Backlog:
                 if record.ended:
                     self.totals[record.state] += 1
         self._index(entry)
+        if max(record.queued, record.due_set, record.ended) > self.now + CLOCK_TOLERANCE:
+            self._start_countdowns(entry)
         if old is not None and old.record.key:
             self._advance_line(old.record.key)
         if old is not None and old.record.created != record.created:
@@ -256,13 +290,16 @@ class Backlog:
             self._timers.pop()
             entry.timed_out = True
             self._check_delay(entry)
+        while self._countdowns and self._countdowns[0].ends_at <= self.now:
+            self._end_countdown(heapq.heappop(self._countdowns))
 
     def next_due(self) -> int:
-        """Return the earliest end of a delay, a back-off, a sleep or a timeout, or NEVER."""
+        """Return the earliest end of a delay, a back-off, a sleep, a timeout or a countdown, or NEVER."""
+        countdown_end = self._countdowns[0].ends_at if self._countdowns else NEVER
         entry = self._timers.peek()
         if entry is None:
-            return NEVER
-        return entry.record.due
+            return countdown_end
+        return min(entry.record.due, countdown_end)
 
     def _index(self, entry: Entry) -> None:
         """Add a version of a job to the counts, and to the indexes that its state calls for."""
@@ -353,6 +390,57 @@ class Backlog:
         entry.delayed = delayed
         self.offer(entry)
 
+    # -- misdated jobs ------------------------------------------------------------------------------------------------
+    def restart_timers(self) -> None:
+        """Start the countdowns anew, after the clock was set back."""
+        self._countdowns.clear()
+        for entry in self.jobs.values():
+            self._start_countdowns(entry)
+
+    def _is_future(self, time: int) -> bool:
+        return time > self.now + CLOCK_TOLERANCE
+
+    def _next_place(self, queued: int) -> int:
+        """Return the place of a job that joins the order."""
+        if queued > self._last_place:
+            self._last_place = queued
+            return queued
+        if self.is_loading or not (self._is_future(self._last_place) or queued <= self._last_moved_place):
+            return queued
+        if any(count and state not in ENDED for (_, state), count in self._counts.items()):
+            self._last_place = self._last_moved_place = self._last_place + 1
+        else:
+            self._last_place, self._last_moved_place = queued, 0
+        return self._last_place
+
+    def _start_countdowns(self, entry: Entry) -> None:
+        record = entry.record
+        durations = []
+        if record.ended:
+            durations.append(Countdown(_kept_until(record), record.ended, "keep", entry))
+        elif record.state == "waiting" and (record.due_set or not record.due):  # a date stays a date
+            durations.append(Countdown(record.due or NEVER, record.due_set, "delay", entry))
+            durations.append(Countdown(self.begin_by(record), record.queued, "expiry", entry))
+        for stored in durations:
+            if stored.ends_at != NEVER and self._is_future(stored.written):
+                ends_at = self.now + stored.ends_at - stored.written
+                heapq.heappush(self._countdowns, stored._replace(ends_at=ends_at))
+
+    def _end_countdown(self, countdown: Countdown) -> None:
+        """Act as if the stored time had come. If the clock has caught up meanwhile, that time counts instead."""
+        entry = countdown.entry
+        if not entry.current or countdown.written <= self.now:
+            return
+        if countdown.kind == "delay":
+            entry.timed_out = True
+            self._check_delay(entry)
+        elif countdown.kind == "expiry":
+            self.expiring[entry.record.function].make_overdue(entry)
+        elif entry.record.state == "failed":
+            self._dead_letters.make_overdue(entry)
+        else:
+            self.history.make_overdue(entry)
+
     # -- keys ---------------------------------------------------------------------------------------------------------
     def _join_line(self, entry: Entry) -> None:
         """Add a job to the line of its key, and note the waiting jobs there that a newer one replaces."""
@@ -362,16 +450,17 @@ class Backlog:
         line.active += bool(record.runner)
         if record.state != "waiting":
             return
-        line.waiting.push(not record.started, record.queued, entry)
+        line.waiting.push(not record.started, entry.place, entry)
         candidates = []
         if not record.started:
             line.replaceable[entry.id] = entry
             candidates = [entry]
-        if record.replace and record.queued > line.replaced_before:
-            line.replaced_before = record.queued
+        is_order_unknown = self.is_loading and self._is_future(record.queued)
+        if record.replace and entry.place > line.replaced_before and not is_order_unknown:
+            line.replaced_before = entry.place
             candidates = list(line.replaceable.values())
         for older in candidates:
-            if older.record.queued < line.replaced_before:
+            if older.place < line.replaced_before:
                 self.replaced[older.id] = line.replaceable.pop(older.id)
 
     def _advance_line(self, key: str) -> None:
@@ -404,7 +493,7 @@ class Backlog:
         """Make a job ready if nothing holds it back. This also puts back a popped job that was not claimed."""
         if entry.current and not entry.offered and self._can_start(entry):
             entry.offered = True
-            self._ready[entry.record.function].push(-entry.record.priority, entry.record.queued, entry)
+            self._ready[entry.record.function].push(-entry.record.priority, entry.place, entry)
 
     def withhold(self, functions: set[str]) -> None:
         """Set `withheld`, and offer the jobs that this releases."""

@@ -100,7 +100,7 @@ def schedule(
             is_same_timing = (old.cron, old.timezone, old.every) == times  # as when a program stores it at each start
             new = replace(new, job=old.job)
             if is_same_timing:
-                new = replace(new, next=old.next)
+                new = replace(new, next=old.next, rewound_from=old.rewound_from)
         # The schedule has moved from any other queue that has one of this name.
         moved = [Write(other, stored, None) for other, stored in existing.items()]
         if (yield from _commit([*moved, Write(key, value, records.encode(new))])):

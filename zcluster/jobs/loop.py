@@ -235,6 +235,7 @@ class QueueLoop:
             self._watch.ask()
         with suppress(queue.Empty):
             handle, arguments = inbox.get(timeout=min(timeout_s, TASK_POLL_S) if self._polled else timeout_s)
+            self._scheduler.set_time(time.time_ns())
             handle(*arguments)
             for _ in range(inbox.qsize()):
                 handle, arguments = inbox.get_nowait()
@@ -308,7 +309,9 @@ class QueueLoop:
         scheduler, kv = self._scheduler, self._kv
         if self._watch is None:
             revision = kv.revision()
-            scheduler.load(kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S))
+            listing = kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S)
+            scheduler.set_time(time.time_ns())
+            scheduler.load(listing)
             self._watch = InboxWatch(kv, scheduler.keys.prefix, revision, self._post_changes)
             self._watch.ask()
         if self._lease is None or not self._lease.alive:

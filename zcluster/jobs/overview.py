@@ -233,7 +233,7 @@ def _gives_way(keys: QueueKeys) -> Steps[bool]:
     if value is None:
         return False
     record = records.GAVE_WAY.try_read(value)
-    return record is not None and time.time_ns() - record.at < GAVE_WAY_RECENTLY
+    return record is not None and abs(time.time_ns() - record.at) < GAVE_WAY_RECENTLY
 
 
 def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:

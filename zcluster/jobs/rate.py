@@ -46,7 +46,11 @@ def wait_for_start(kv: KV, function: str, rate: tuple[int, int]) -> int:
         if start > now + lead + SLEEP_MAX:
             return start - SLEEP_MAX
         if kv.cas(key, stored, b"%d" % start):
-            time.sleep(max(0, start - time.time_ns()) / SECOND)
-            if time.time_ns() - start <= rate[1] // TOLERANCE:
+            early = start - time.time_ns()
+            if early > lead + SLEEP_MAX:  # the clock was set back
+                continue
+            time.sleep(max(0, early) / SECOND)
+            late = time.time_ns() - start
+            if late <= rate[1] // TOLERANCE:
                 return 0
-            lead = min(2 * lead + time.time_ns() - start, LEAD_MAX)
+            lead = min(2 * lead + late, LEAD_MAX)

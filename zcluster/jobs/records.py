@@ -118,6 +118,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         texts: the arguments as they were typed, if they are from a command line; see `shell_arguments`.
         adoptable: its queue was not chosen, so it follows its function; see `adoption`.
         lacks_priority: its priority was neither chosen nor known, so its job runner fills it in.
+        due_set: the time from which `due` was counted; 0 if `due` was given as a date.
     """
 
     format: int
@@ -160,6 +161,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     texts: bytes = b""
     adoptable: bool = False
     lacks_priority: bool = False
+    due_set: int = 0
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -245,6 +247,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         job: the id of its latest job, which holds the schedule up until it has ended.
+        rewound_from: what `next` was before the clock was set back, until that time has come again.
     """
 
     format: int
@@ -252,6 +255,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
     timezone: str
     next: int
     job: str = ""
+    rewound_from: int = 0
 
 
 class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
@@ -259,7 +263,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         arguments, texts, adoptable, lacks_priority: those of each job.
-        next, job: as in a ScheduleRecord.
+        next, job, rewound_from: as in a ScheduleRecord.
     """
 
     format: int
@@ -275,6 +279,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     texts: bytes = b""
     adoptable: bool = False
     lacks_priority: bool = False
+    rewound_from: int = 0
 
 
 class PauseRecord(msgspec.Struct, frozen=True, array_like=True):

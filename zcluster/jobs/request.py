@@ -221,8 +221,10 @@ class Template:
         now = CLOCK.read()
         job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process
         record = replace(self.record, created=now, queued=now, arguments=arguments, texts=texts)
-        if chosen.delay or parent is not None:
-            record = replace(record, parent=parent, due=time.time_ns() + chosen.delay if chosen.delay else chosen.at)
+        if chosen.delay:
+            record = replace(record, due=time.time_ns() + chosen.delay, due_set=now)
+        if parent is not None:
+            record = replace(record, parent=parent)
         others: tuple[tuple[str, bytes], ...] = ()
         if len(arguments) > INLINE_BYTES_MAX:
             check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)

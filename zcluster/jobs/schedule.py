@@ -18,6 +18,8 @@ from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput
 
 NEVER: Final = 2**63 - 1
+CLOCK_TOLERANCE: Final = 2 * SECOND
+"""If something was written further in the future than this, the clock has been set back since."""
 _YEARS_AHEAD_MAX: Final = 50
 _TODAYS_RULES: Final = 1_800_000_000 * SECOND
 """A time in 2027, from which a line is tried out. Zones had other rules in 1970."""

@@ -36,15 +36,17 @@ from zcluster.jobs.backlog import Backlog, Deadlines, Entry, Rank, ready_rank
 from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.neighbours import Neighbours, QueueView, Usage
 from zcluster.jobs.records import JobRecord, QueueKeys, RunnerRecord
-from zcluster.jobs.schedule import NEVER, Schedule
+from zcluster.jobs.schedule import CLOCK_TOLERANCE, NEVER, Schedule
 from zcluster.jobs.sweeper import Sweeper
 from zcluster.jobs.timetable import Declared, Timetable
-from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
+from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Suspended, Write
 from zcluster.jobs.workload import SHARED, Actions, Workload
 
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
 """The time between summaries, and between deletions of expired jobs."""
 REFUSAL_PAUSE: Final = SECOND
+PAUSE_MAX: Final = 10 * SECOND
+"""A run pauses its function for no longer than this beyond its `rate`, even if it has read another clock."""
 REFUSED_MAX: Final = 64
 """Nothing is claimed while the store has no room for this many writes."""
 BATCH_BYTES: Final = 512 << 10
@@ -211,8 +213,10 @@ class Scheduler:
         for key in [*self._values, *(self.keys.jobs + job_id for job_id in self.backlog.jobs)]:
             if key not in listing:
                 self._apply(key, None)
+        self.backlog.is_loading = True
         for key, value in listing.items():
             self._apply(key, value)
+        self.backlog.is_loading = False
 
     def change(self, key: str, value: bytes | None) -> None:
         """Apply a change from the watch, unless it only echoes a write that `committed` has applied already."""
@@ -306,10 +310,12 @@ class Scheduler:
     def finished(self, job_id: str, outcome: Outcome, duration: int | None = None) -> None:
         """Take the outcome of a run whose task has ended. `duration` is the time that its function took."""
         run = self.workload.finish(job_id, outcome, duration)
+        run.ended = self.backlog.now
         if duration is not None and self._unstartable:
             self._unstartable.pop(run.function, None)
         if isinstance(outcome, NotStarted) and outcome.pause_until:
-            self._not_before[run.function] = outcome.pause_until
+            latest = self.backlog.now + self._functions[run.function].policy.start_interval + PAUSE_MAX
+            self._not_before[run.function] = min(outcome.pause_until, latest)
             if outcome.reason:
                 self._unstartable[run.function] = outcome.reason
 
@@ -357,6 +363,7 @@ class Scheduler:
         """Return the next transaction, if there is one. Answer with `committed`, `refused` or `rejected`."""
         if not self.in_sync:
             return None
+        self.set_time(now)
         self.backlog.advance(now)
         if self._refused:
             self._refused = {key: until for key, until in self._refused.items() if until > now}
@@ -405,7 +412,11 @@ class Scheduler:
             entry = self.backlog.jobs.get(job_id)
             if entry is not None and entry.record.runner == self.id and run.outcome is not None:
                 policy = self._functions[run.function].policy
-                write = transitions.settle(self.keys, entry, run.outcome, policy, self._attempts_max, now, run.duration)
+                # The end of a wait is by the run's clock, which may have been set back since.
+                ended = run.ended if isinstance(run.outcome, Suspended) else now
+                write = transitions.settle(
+                    self.keys, entry, run.outcome, policy, self._attempts_max, ended, run.duration
+                )
                 if write.others:
                     write = self._complete(entry, write, now)
                 yield write
@@ -632,6 +643,19 @@ class Scheduler:
         return most_urgent.record.priority
 
     # -- time ---------------------------------------------------------------------------------------------------------
+    def set_time(self, now: int) -> None:
+        """Take the time of day, also before `load`, `change` and `finished`. A setback restarts all timers."""
+        was_set_back = now < self.backlog.now - CLOCK_TOLERANCE
+        self.backlog.now = now
+        if was_set_back:
+            self._not_before.clear()  # the runs keep their `rate` themselves
+            self._refused.clear()
+            self._housekeeping_at = 0
+            self.backlog.restart_timers()
+            self.workload.restart_timers(now)
+            self.sweeper.restart_timers(now)
+            self._timetable.check_again()
+
     def next_deadline(self, now: int) -> int:
         """Return when to call `plan` even if nothing happens, provided that it has just returned None."""
         if not self.in_sync:

@@ -80,6 +80,11 @@ class Sweeper:
             held.check_at = now + held.interval
         return due
 
+    def restart_timers(self, now: int) -> None:
+        """Look for all parents at `now`, after the clock was set back."""
+        for held in self._held.values():
+            held.check_at = now
+
     def parent_gone(self, parent: Parent) -> None:
         """Release the held children of a parent that no longer exists, so that `writes` deletes them."""
         self._doomed += self._held.pop(parent).entries

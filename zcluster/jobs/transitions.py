@@ -299,6 +299,8 @@ def settle(
             others.append(_attempt(keys, job, reason, "", now))
             if new.state == "failed":
                 others.append((data.traceback, None))
+    if new.due != old.due:
+        new = replace(new, due_set=now if new.due else 0)
     if not policy.rerun and isinstance(outcome, Raised | Suspended | Deferred):
         others.append((data.begun, None))
     return _write(keys, job, new, others)

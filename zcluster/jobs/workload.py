@@ -42,6 +42,7 @@ class LocalRun(msgspec.Struct, gc=False):
     claim: Entry
     outcome: Outcome | None = None
     duration: int = 0
+    ended: int = 0
     stopped: bool = False
     recalled: bool = False
 
@@ -97,6 +98,11 @@ class Workload:
     def drain(self) -> None:
         """Start no more runs, and give back those that have not begun."""
         self._is_draining = self._recall_all = True
+
+    def restart_timers(self, now: int) -> None:
+        """Count the time of each run from `now`, after the clock was set back."""
+        for run in self.runs.values():
+            run.since = now
 
     def finish(self, job_id: str, outcome: Outcome, duration: int | None = None) -> LocalRun:
         """Record a run's outcome, free its share of the lane, and update its function's estimated duration.

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tests.depth import SEED, deep
-from tests.unit.jobs.world import HOOK, KEYS, Process, Runner, Transaction, World, function
+from tests.unit.jobs.world import DAY, HOOK, KEYS, Process, Runner, Transaction, World, function
 from zcluster.base.types import SECOND
 from zcluster.jobs.records import Parent, Wait
 from zcluster.jobs.schedule import Schedule
@@ -41,6 +41,14 @@ class Storm:
         actions = {self.turn: 40, self.end_run: 20, self.enqueue: 12, self.user: 6, self.fault: 4, self.pass_time: 6}
         actions[self.control] = 3
         self.random.choices(list(actions), list(actions.values()))[0]()
+
+    def wrong_clock(self) -> None:
+        """Go on for a while with a clock that is ahead or behind, and then correct it."""
+        error = self.random.choice((-1, 1)) * self.random.choice((DAY // 24, 365 * DAY))
+        for jump in (error, -error):
+            self.world.set_clock(self.world.now + jump)
+            for _ in range(self.random.choice((3, 50, 200))):
+                self.step()
 
     def pass_time(self) -> None:
         self.world.now += self.random.choice((1, 10, 300, 600)) * MS
@@ -159,6 +167,32 @@ class Storm:
             case "fill":
                 world.is_full = not world.is_full
 
+    def let_runs_return(self) -> None:
+        """End every run and every wait for a signal, and let a second pass."""
+        world = self.world
+        for job_id, record in list(world.jobs.items()):
+            if record.state == "waiting" and record.wait is not None and not record.due:
+                world.signal(job_id, "go")
+        for process in list(world.processes):
+            if process.has_begun or world.begin(process):
+                world.end(process, Returned(b"1"))
+        world.settle(1)
+
+    def check_schedules_go_on(self) -> None:
+        """End the faults, keep the job runners, and expect two new jobs from each schedule."""
+        world = self.world
+        world.is_full = world.workers_are_busy = False
+        world.pause(False)
+        world.add_runner(8)
+        prefixes = ["periodic@", *(f"schedule:{name}@" for name in "st" if KEYS.stored_schedules + name in world.store)]
+        known = {*world.jobs, *world.endings}
+        for _ in range(300):
+            self.let_runs_return()
+            new = world.endings.keys() - known
+            if all(sum(job_id.startswith(prefix) for job_id in new) >= 2 for prefix in prefixes):
+                return
+        raise AssertionError("a schedule has stalled")
+
     def calm(self) -> None:
         """End the faults, and let every run return."""
         world = self.world
@@ -170,13 +204,7 @@ class Storm:
             runner.scheduler.drain()
         world.add_runner(8, FUNCTIONS | {"periodic": function()})
         for _ in range(300):
-            for job_id, record in list(world.jobs.items()):
-                if record.state == "waiting" and record.wait is not None and not record.due:
-                    world.signal(job_id, "go")
-            for process in list(world.processes):
-                if process.has_begun or world.begin(process):
-                    world.end(process, Returned(b"1"))
-            world.settle(1)
+            self.let_runs_return()
             if all(record.ended and not record.runner for record in world.jobs.values()):
                 return
         raise AssertionError(f"jobs are stuck: {[job for job, record in world.jobs.items() if not record.ended]}")
@@ -190,15 +218,34 @@ def test_promises_hold_under_faults(group: int) -> None:
         storm = Storm(seed)
         for _ in range(900):
             storm.step()
-        storm.calm()
-        world = storm.world
-        assert world.endings.keys() >= set(storm.enqueued)
+        check_all_jobs_end_and_go(storm)
 
-        for job_id in [job_id for job_id, record in world.jobs.items() if record.state == "failed"]:
-            world.cancel(job_id)
-        for _ in range(20):
-            world.settle(2 * 86_400)
-        left = [
-            key for key in world.store if not key.startswith((KEYS.runners, KEYS.summary, KEYS.turn, KEYS.gave_way))
-        ]
-        assert left == [], "expired jobs leave nothing behind"
+
+@pytest.mark.slow
+def test_promises_hold_and_work_goes_on_after_the_clock_was_wrong() -> None:
+    for seed in range(SEED * 100_000, SEED * 100_000 + deep(12)):
+        print("seed", seed)
+        run_with_wrong_clocks(seed)
+
+
+def run_with_wrong_clocks(seed: int) -> None:
+    storm = Storm(seed)
+    for _ in range(100):
+        storm.step()
+    for _ in range(storm.random.choice((1, 2))):
+        storm.wrong_clock()
+    storm.check_schedules_go_on()
+    check_all_jobs_end_and_go(storm)
+
+
+def check_all_jobs_end_and_go(storm: Storm) -> None:
+    storm.calm()
+    world = storm.world
+    assert world.endings.keys() >= set(storm.enqueued)
+
+    for job_id in [job_id for job_id, record in world.jobs.items() if record.state == "failed"]:
+        world.cancel(job_id)
+    for _ in range(20):
+        world.settle(2 * 86_400)
+    left = [key for key in world.store if not key.startswith((KEYS.runners, KEYS.summary, KEYS.turn, KEYS.gave_way))]
+    assert left == [], "expired jobs leave nothing behind"

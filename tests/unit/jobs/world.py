@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from zcluster.base.types import SECOND
 from zcluster.jobs import backlog, records, transitions
 from zcluster.jobs.records import FORMAT, JobRecord, PauseRecord, QueueKeys, RunnerRecord, StoredSchedule
@@ -73,11 +75,13 @@ class Runner:
         self.alive = True
         self.operations_max = options["operations_max"]
         self.seen = len(world.history)
+        self.scheduler.set_time(world.now)
         self.scheduler.load(world.listing())
 
     def read_watch(self, count: int | None = None) -> None:
         changes = self.world.history[self.seen :][:count]
         self.seen += len(changes)
+        self.scheduler.set_time(self.world.now)
         for key, value in changes:
             self.scheduler.change(key, value)
 
@@ -162,6 +166,16 @@ class World:
         self._failures: list[tuple[str, JobRecord]] = []
         self._claims_started: set[tuple[str, bytes]] = set()
         self._created: Counter[str] = Counter()
+        self._set_back = 0  # the sum of the clock's steps back
+        self._set_back_before: dict[str, int] = {}  # that sum when each job was made
+
+    def set_clock(self, now: int) -> None:
+        self._set_back += max(0, self.now - now)
+        self.now = now
+
+    def _now_for(self, job_id: str) -> int:
+        """Return what the clock would show if it had not been set back since this job was made."""
+        return self.now + self._set_back - self._set_back_before[job_id]
 
     def tick(self) -> int:
         self.now += 1000
@@ -214,6 +228,7 @@ class World:
         if new.ended:
             self.endings[job_id] = new
         if old is None:
+            self._set_back_before[job_id] = self._set_back
             self._created[job_id] += 1
             assert self._created[job_id] == 1, f"{job_id} was made twice"
             return
@@ -223,7 +238,9 @@ class World:
             if old.state != "running" and not old.parked:
                 self._judge_claim(job_id, old, new)
         elif new.state == "cancelled" and old.state != "cancelled" and new.error.startswith("it expired"):
-            assert not old.started and self._expires_at(old) <= self.now, "only a job that is late to begin expires"
+            assert not old.started and self._expires_at(old) <= self._now_for(job_id), (
+                "only a job that is late to begin expires"
+            )
         elif new.state == "done":
             serials = (old.serial, old.serial - 1) if old.parked else (old.serial,)
             results = [self.results.get((job_id, serial)) for serial in serials]
@@ -251,11 +268,11 @@ class World:
         assert old.parent is None or old.parent.id not in self.jobs, "a child is kept as long as its parent"
         if old.state == "failed":
             keep = self.functions[old.function].policy.keep_failed
-            assert keep is not None and old.ended + keep <= self.now, "a failed job never gives way"
+            assert keep is not None and old.ended + keep <= self._now_for(job_id), "a failed job never gives way"
             hook = self.jobs.get(records.hook_id(job_id, old, 0))
             assert hook is None or hook.ended or hook.queued != hook.created, "a failed job stays for its hooks"
         elif len(self.endings) <= backlog.KEPT_MAX:
-            assert old.ended + (min(old.keep, SPARED) if self.was_nearly_full else old.keep) <= self.now
+            assert old.ended + (min(old.keep, SPARED) if self.was_nearly_full else old.keep) <= self._now_for(job_id)
 
     def _expires_at(self, record: JobRecord) -> float:
         expires = record.expires or self.functions[record.function].policy.expires
@@ -266,14 +283,19 @@ class World:
         assert KEYS.runners + new.runner in self.store, "a job runner without its lease claims nothing"
         signal = old.wait.signal if old.wait is not None and old.wait.pending else ""
         is_signalled = signal and KEYS.signal(records.reference(job_id, old.created), signal) in self.store
-        assert is_signalled or (old.due <= self.now if old.due else not signal), "a job does not start early"
+        assert is_signalled or (old.due <= self._now_for(job_id) if old.due else not signal), (
+            "a job does not start early"
+        )
         assert new.started < self._expires_at(old), "an expired job is not claimed"
         others = [record for name, record in self.jobs.items() if name != job_id]
         limit = self.functions[new.function].policy.concurrency
         assert not limit or sum(bool(one.runner) and one.function == new.function for one in others) < limit
-        for other in (one for one in others if new.key and one.key == new.key):
+        for name, other in self.jobs.items():
+            if name == job_id or not new.key or other.key != new.key:
+                continue
             assert not other.runner, "jobs with one key run one at a time"
-            assert other.state != "waiting" or other.queued > new.queued, "jobs with one key run in order"
+            if self._now_for(job_id) == self._now_for(name) == self.now:  # or else `queued` may not tell the order
+                assert other.state != "waiting" or other.queued > new.queued, "jobs with one key run in order"
 
     def start(self, process: Process) -> None:
         assert (process.id, process.claim) not in self._claims_started, "a claim is started once"
@@ -296,6 +318,8 @@ class World:
     def enqueue(self, job_id: str, name: str = "f", **fields: Any) -> None:
         now, keep = self.tick(), self.functions[name].policy.keep if name in self.functions else DAY
         record = JobRecord(FORMAT, name, now, now, NO_ARGUMENTS, keep, reserve=records.RESERVE, **fields)
+        if record.due and "due_set" not in fields:
+            record = replace(record, due_set=now)
         if record.unique:
             self.change(KEYS.uniques + record.unique, records.reference(job_id, now).encode())
         self.change(KEYS.jobs + job_id, records.encode(record))
@@ -353,6 +377,7 @@ class World:
         if isinstance(outcome, Returned):
             self.results[process.id, process.record.serial] = outcome.result
         if process.runner.alive:
+            process.runner.scheduler.set_time(self.now)
             process.runner.scheduler.finished(process.id, outcome, duration)
 
     def finish(self, job_id: str, outcome: Outcome | None = None, duration: int | None = None) -> None:
