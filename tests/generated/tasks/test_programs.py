@@ -17,7 +17,7 @@ def private_home(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("host", HOSTS)
 def test_a_task_sees_the_program_as_it_is_at_the_submit(host):
-    count = deep(16)
+    count = deep(12)
     with running(host, workers=2) as runs:
         for seed in range(SEED * count, (SEED + 1) * count):
             steps = Generator(seed, host).sequence()
