@@ -40,6 +40,7 @@ nav: # in the order of docs/README.md
       - docs/adapters.md
   - Testing and measuring:
       - docs/testing.md
+      - docs/your-process.md
       - docs/faults.md
       - docs/checking.md
       - docs/simulator.md

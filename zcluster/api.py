@@ -23,7 +23,7 @@ from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, ClusterSpec, find_directory
 from zcluster.errors import Closed, InvalidInput
-from zcluster.guest import modules
+from zcluster.guest import leaving, modules
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
@@ -80,6 +80,7 @@ class Client(metaclass=HidesInternals):
         self._origin: Client | None = None  # set by `options`: the client that owns the connections
         self._options: dict[str, Any] = {}
         self._close_callbacks: dict[Callable[[], object], None] = {}  # an ordered set
+        leaving.note_opened(self)
 
     @property
     def spec(self) -> ClusterSpec:
@@ -399,6 +400,7 @@ class Client(metaclass=HidesInternals):
             NotSupported: Dask or Ray lacks the option.
         """
         view = Client(self.systems)
+        leaving.forget(view)  # it ends with this client
         view._pool = self.pool.options(**options)
         view._origin = self
         view._options = {name: value for name, value in options.items() if value is not None}
@@ -444,6 +446,7 @@ class Client(metaclass=HidesInternals):
         self._close_own_parts()
         if self._origin is None:
             self.systems.close()
+            leaving.note_closed(self)
 
     def _close_own_parts(self) -> None:
         """Close everything but the systems, which an `AsyncClient` shares with its blocking helper."""
@@ -567,6 +570,7 @@ class AsyncClient(metaclass=HidesInternals):
             return self._origin.register(service, address, ttl=ttl, name=name)
         if self._registrar is None:
             self._registrar = Client(self.systems)
+            leaving.forget(self._registrar)
         _ = self._registrar.kv  # opened here, or the threads of two registrations might each open one
         return AsyncRegistration(partial(self._registrar.register, service, address, ttl=ttl, name=name))
 

@@ -27,6 +27,7 @@ from zcluster.admin.local import LocalCluster
 from zcluster.api import Client, connect
 from zcluster.config import WORKERS_MAX
 from zcluster.errors import Closed, InvalidInput, Unpicklable, WrongType
+from zcluster.guest import leaving
 from zcluster.shipping.program import Program
 from zcluster.system.processors import usable_processors
 from zcluster.tasks.client.backend import TaskFuture, check_map_arguments
@@ -330,6 +331,7 @@ class _Resources:
         self._cluster: LocalCluster | None = None
         self._opening = threading.Lock()
         self._fork_server = fork_server
+        leaving.note_opened(self)
         if pool is not None or fork_server is not None:
             _in_use.add(self)
 
@@ -384,6 +386,7 @@ class _Resources:
             if self._cluster is not None:
                 self._cluster.close()
             _in_use.discard(self)
+            leaving.note_closed(self)
 
 
 _in_use: set[_Resources] = set()

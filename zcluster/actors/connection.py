@@ -147,6 +147,10 @@ def process_channel() -> Channel:
     return channel
 
 
+def has_process_channel() -> bool:
+    return os.getpid() in _channels
+
+
 def _after_fork() -> None:
     """Close the child's copies of the sockets, which would hide the parent's death from its peers."""
     for inherited in list(_sockets):

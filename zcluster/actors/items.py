@@ -27,7 +27,7 @@ from zcluster.actors.connection import (
     process_channel,
     size_of,
 )
-from zcluster.client.shield import reentered, shielded, shielded_with_undo
+from zcluster.client.shield import reentered, run_users_code, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
 from zcluster.shipping import payload
 from zcluster.tasks.protocol import RETURNED
@@ -113,6 +113,15 @@ class Inbox:
                 self.connection.send(Taken(self.number, self._taken_items, self._taken_bytes))
                 self._taken_items = self._taken_bytes = 0
         return entry
+
+    def put_back(self, entry: Received) -> None:
+        """Undo `take`, because a signal handler has raised while the entry was being unpickled."""
+        if not self.is_closed:
+            self._entries.appendleft(entry)
+            self._taken_items -= 1  # taking it again counts it again
+            self._taken_bytes -= size_of(entry[0])
+            _call_once(self.on_arrival)
+            self.channel.kick(recheck=True)
 
     def close(self) -> None:
         """Discard the items, and have the generator closed."""
@@ -217,15 +226,29 @@ class Items(Generic[T]):
             return None
         if isinstance(entry, BaseException):
             raise entry
-        message, buffers = entry
-        if type(message) is Reply:
-            value, error = payload.outcome(message.status, message.data, buffers)  # type: ignore[arg-type]
-            raise StopIteration(value) if error is None else error
         try:
-            return (payload.load(message.data, buffers),)
-        except Exception as error:
+            value, error = run_users_code(self._decode, entry)
+        except BaseException:
+            with inbox.channel.lock:
+                inbox.put_back(entry)
+            raise
+        if type(entry[0]) is Reply:
+            raise StopIteration(value) if error is None else error
+        if error is not None:
             self.close()
             raise Unpicklable(f"an item of {inbox.name}() cannot be unpickled here: {error}") from error
+        return (value,)
+
+    @staticmethod
+    def _decode(entry: Received) -> tuple[Any, BaseException | None]:
+        """Unpickle an item or the generator's end. Return (value, None) or (None, exception)."""
+        message, buffers = entry
+        if type(message) is Reply:
+            return payload.outcome(message.status, message.data, buffers)  # type: ignore[arg-type]
+        try:
+            return payload.load(message.data, buffers), None
+        except Exception as error:
+            return None, error
 
     def _own_inbox(self) -> Inbox:
         if self._inbox.forks != liveness.forks:

@@ -35,6 +35,7 @@ from zcluster.actors.connection import (
     Request,
     Started,
     Streaming,
+    has_process_channel,
     process_channel,
 )
 from zcluster.actors.future import CallFuture
@@ -45,6 +46,7 @@ from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.shield import shielded, start_thread
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
+from zcluster.guest.leaving import after_last_client
 from zcluster.guest.unfaked import os
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
@@ -216,6 +218,10 @@ class Link:
         """Return whether the actor will get all calls even if this process exits."""
         return not self.unsent and (self._connection is None or not self._connection.unsent)
 
+    def close_if_idle(self) -> None:
+        if self._connection is not None and self.is_flushed() and not self.sent and not self.inboxes:
+            self._connection.close()
+
     # -- finding the actor's process ----------------------------------------------------------------------------------
     def _connect_or_search(self) -> None:
         """Connect at once if a new incarnation is running. Otherwise start a thread that waits for one."""
@@ -380,6 +386,19 @@ class Links:
         """Drop a link that has neither calls nor a connection. Needs the lock."""
         del self._links[link.actor_id]
 
+    @shielded
+    def rest(self) -> None:
+        """Close the idle connections to actors, and let the threads end. A handle's next call connects again."""
+        if self.channel.is_entered():
+            return
+        with self.channel.lock:
+            for link in list(self._links.values()):
+                if type(link) is Link:  # a service would take a closed connection for a failed replica
+                    link.close_if_idle()
+            self.callbacks.rest()
+            self.relays.rest()
+            self.channel.rest()
+
     def flush(self) -> None:
         """Wait until all calls have been sent, and report those that were not. Does nothing the second time."""
         if self.is_exiting:
@@ -399,6 +418,12 @@ _links: Final[dict[int, Links]] = {}
 def process_links() -> Links:
     """Return the links of this process. A forked child has its own."""
     return _links.get(liveness.forks) or _links.setdefault(liveness.forks, Links())
+
+
+@after_last_client
+def _rest() -> None:
+    if has_process_channel():
+        process_links().rest()
 
 
 @atexit.register

@@ -19,6 +19,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from zcluster.client.shield import run_users_code
 from zcluster.errors import Unpicklable
 from zcluster.shipping import payload
 from zcluster.shipping.globals.references import Scattered
@@ -131,16 +132,21 @@ def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     data = None if kwargs else payload.dump_atoms(args)
     if data is not None:
         return Arguments(data, None)
-    value = [payload.set_apart(args), kwargs] if kwargs else payload.set_apart(args)
     with collecting() as futures:
-        try:
-            data, buffers = payload.dump(value, dump_standalone)
-            if _SCATTERED in (buffers[0] if buffers else data):
-                data, buffers = b"", [dump_standalone(value, None, False)]
-        except Exception as error:
-            culprit = payload.culprit(args, kwargs, dump_standalone)
-            raise Unpicklable(f"{culprit} of {method}() cannot be pickled: {error}") from error
+        data, buffers = run_users_code(_dump_objects, method, args, kwargs)
     return Arguments(data, buffers, list(futures))
+
+
+def _dump_objects(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, Buffers]:
+    value = [payload.set_apart(args), kwargs] if kwargs else payload.set_apart(args)
+    try:
+        data, buffers = payload.dump(value, dump_standalone)
+        if _SCATTERED in (buffers[0] if buffers else data):
+            return b"", [dump_standalone(value, None, False)]
+    except Exception as error:
+        culprit = payload.culprit(args, kwargs, dump_standalone)
+        raise Unpicklable(f"{culprit} of {method}() cannot be pickled: {error}") from error
+    return data, buffers
 
 
 def add_inputs(method: str, arguments: Arguments) -> Arguments:

@@ -37,6 +37,7 @@ from zcluster.config import (
     socket_directory,
 )
 from zcluster.errors import Conflict, Error, NotRunning, NotSupported
+from zcluster.guest.threads import keep_running
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.cleanup import force_cleanup
@@ -296,7 +297,7 @@ class _Guardian:
         self._control = control
         self._owner = owner
         self._read_end, self._write_end = os.pipe()
-        self._thread = threading.Thread(target=self._watch, name="zcluster-guardian", daemon=True)
+        self._thread = threading.Thread(target=keep_running, args=(self._watch,), name="zcluster-guardian", daemon=True)
         self._thread.start()
 
     def _watch(self) -> None:

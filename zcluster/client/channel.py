@@ -46,6 +46,7 @@ from zcluster import platform
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.shield import (
     SignalArrived,
+    lock_checks,
     reentered,
     run_deferred,
     shielded,
@@ -53,6 +54,8 @@ from zcluster.client.shield import (
     suppress_own_errors,
 )
 from zcluster.errors import Closed, Error, LimitReached
+from zcluster.guest.leaving import after_last_client
+from zcluster.guest.threads import keep_running
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
@@ -90,6 +93,9 @@ T = TypeVar("T")
 # -- the process's ZeroMQ context -------------------------------------------------------------------------------------
 _contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
 """One context for each process id. A forked child keeps its parent's context but never uses it."""
+_dealers: Final[weakref.WeakValueDictionary[int, zmq.Socket[bytes]]] = weakref.WeakValueDictionary()
+_connecting: Final[list[int]] = []
+"""The threads that are creating a socket, which `_dealers` does not have yet."""
 _closers: list[Callable[[], None]] = []
 
 
@@ -119,8 +125,9 @@ def connect_dealer(
     Raises:
         LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
     """
+    _connecting.append(threading.get_ident())
     try:
-        return make_socket(
+        socket = make_socket(
             process_context(),
             zmq.DEALER,
             connect=endpoint,
@@ -128,6 +135,8 @@ def connect_dealer(
             probe=probe,
             message_bytes_max=message_bytes_max,
         )
+        _dealers[id(socket)] = socket
+        return socket
     except zmq.ZMQError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             raise
@@ -135,6 +144,25 @@ def connect_dealer(
         raise LimitReached(
             f"this program has as many connections to clusters as it can, {SOCKETS_MAX:,}: let threads share one client"
         ) from None
+    finally:
+        _connecting.remove(threading.get_ident())
+
+
+@after_last_client
+def _end_unused_context() -> None:
+    """End ZeroMQ's threads, unless a socket is open."""
+    context = _contexts.pop(os.getpid(), None)  # first, so that no further thread can get it
+    if context is None:
+        return
+    if _connecting or any(socket.context is context and not socket.closed for socket in _living(_dealers)):
+        _contexts.setdefault(os.getpid(), context)
+    else:
+        context.term()
+
+
+def _living(objects: weakref.WeakValueDictionary[int, T]) -> list[T]:
+    """Return the values, even while another thread adds some."""
+    return [value for reference in objects.valuerefs() if (value := reference()) is not None]
 
 
 def close_at_exit(close: Callable[[], None]) -> Callable[[], None]:
@@ -519,6 +547,7 @@ class Channel:
         self._background_until: Nanoseconds = 0
         self._background: threading.Thread | None = None
         self._watched = False  # the background thread may sleep on our descriptors
+        self._may_rest = False  # see `rest`
         self._inner_fd = self._inner.fileno()
         try:
             self._outer = platform.open_poller()
@@ -530,7 +559,7 @@ class Channel:
             self._sockets.close()
             raise
         self._inner.register(self._bell.fd, select.POLLIN)
-        _channels.add(self)
+        _channels[id(self)] = self
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
@@ -831,12 +860,12 @@ class Channel:
             while not self._driver and (errand := self._take_errand()) is not None:
                 _run_errand(errand)
             now = monotonic_ns()
-            timeout_s = _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9
+            timeout_s = min(_SLEEP_S_MAX, (until - now) / 1e9)
             is_readable = until > now and bool(self._outer.poll(timeout_s))
 
     @shielded  # under gevent, signal handlers run on this thread too
     def _background_turn(self, is_readable: bool) -> Nanoseconds | None:
-        """Do a turn unless a caller drives. Return the time until which to sleep, or None if the channel is closed."""
+        """Do a turn unless a caller drives. Return the time until which to sleep, or None if the thread must end."""
         with self.lock:
             if self.closed:
                 self._watched = False
@@ -848,6 +877,10 @@ class Channel:
                 self._turn(self._inner.poll(0) if is_readable else ())
                 until = 0 if self._sockets.unread or self._after else self._next_deadline()
                 self._until = until
+                if self._may_rest and until >= NEVER and not self._watchers:
+                    self._may_rest = self._watched = False
+                    self._background = None
+                    return None
             self._background_until = until
             return until
 
@@ -879,7 +912,9 @@ class Channel:
             LimitReached: Raised after closing the channel, since no thread would handle its deadlines.
         """
         liveness.warn_of_thread_in_uwsgi_master()
-        self._background = threading.Thread(target=self._run, name="zcluster-channel", daemon=True)
+        self._background = threading.Thread(
+            target=keep_running, args=(self._run,), name="zcluster-channel", daemon=True
+        )
         self._watched = True
         try:
             self._background.start()
@@ -889,6 +924,15 @@ class Channel:
             raise no_threads() from None
 
     # -- the end -------------------------------------------------------------------------------------------------------
+
+    def rest(self) -> None:
+        """Let the background thread end as soon as no descriptor is watched. The next use starts another.
+
+        For a channel without ZeroMQ sockets. Needs the lock.
+        """
+        if self._background is not None:
+            self._may_rest = True
+            self._ring()
 
     def _check(self) -> None:
         """Check that the channel is open and belongs to this process.
@@ -956,12 +1000,19 @@ def _run_errand(errand: _Errand) -> None:
         errand.function(*errand.args)
 
 
-_channels: weakref.WeakSet[Channel] = weakref.WeakSet()
+_channels: Final[weakref.WeakValueDictionary[int, Channel]] = weakref.WeakValueDictionary()
+
+
+def _is_in_any_channel() -> bool:
+    return any(channel.is_entered() for channel in _living(_channels))
+
+
+lock_checks.append(_is_in_any_channel)
 
 
 @close_at_exit
 def _close_all() -> None:
-    for channel in list(_channels):
+    for channel in _living(_channels):
         channel.close()
 
 

@@ -27,7 +27,7 @@ from zcluster.client.lookup import Lookup
 from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
-from zcluster.client.shield import shielded
+from zcluster.client.shield import run_users_code, shielded
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
 from zcluster.platform.clock import monotonic_ns
@@ -110,7 +110,7 @@ class Connection(ABC):
             level, text, replica, arguments = self.session.log_messages.popleft()
             if LOGGER.isEnabledFor(level):
                 name = (self._lookup.name_of(replica),) if replica else ()
-                self.call_soon(LOGGER.log, level, text, *name, *arguments)
+                self.call_soon(run_users_code, LOGGER.log, level, text, *name, *arguments)
 
     @abstractmethod
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:

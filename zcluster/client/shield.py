@@ -1,18 +1,25 @@
 """Signal handlers wait while a thread is inside the client, and run where a call sleeps or when it returns.
 
-Python runs a signal handler between any two instructions of the main thread: for example between receiving a message
-and recording it. A handler that raised there, or that called the client, would meet half-changed state.
+The problem. Python runs a signal handler between any two instructions of the main thread: for example between receiving
+a message and recording it. A handler that raised there, or that called the client, would meet half-changed state. Yet a
+handler must not wait for long, or Ctrl-C would seem dead. So each stretch of code is marked as one `_Place`:
 
     @shielded            handlers are deferred during this function, and run when the outermost one returns
-    interruptible        handlers run at once during this call, as in any other code: for sleeps and for users' code
+    interruptible        handlers run at once during this call, as in any other code
+    run_users_code       the same, for a call that would take a handler's exception for a failure of the users' code
     sleep_until_signal   a signal ends this call with `SignalArrived`, so that the caller can prepare for the handler
 
-The innermost of these three on the thread's stack decides. Nothing is counted, so no exception can leave a shield shut,
-and each greenlet has shields of its own.
+Why the stack holds the marks. A counter would have to be lowered in a `finally`, which an exception can cut short, and
+handlers would then wait for ever. A frame always leaves the stack. So an arriving signal looks for the innermost mark
+on the stack. This also gives each greenlet shields of its own.
 
-Looking for new handlers at each call would cost a tenth of a task's round trip. Instead, the first shielded call wraps
-each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in the module `_signal`. From then on
-`signal.signal` wraps a new handler, and both functions return the program's own.
+Why a shield ends before its frame does. Its last act is to run the deferred handlers. A signal that was deferred after
+that would wait until the next call. So the shield first sets its variable `_is_shielding` to False.
+
+Why `_signal` is patched. Looking for new handlers at each call would cost a tenth of a task's round trip. Instead, the
+first shielded call wraps each Python handler in a `_Deferring`, and replaces `signal` and `getsignal` in the module
+`_signal`. From then on `signal.signal` wraps a new handler, and both functions return the program's own. Closing the
+last client undoes this, until the next shielded call.
 
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
 """
@@ -34,6 +41,7 @@ from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
 
 from zcluster.errors import Conflict
 from zcluster.guest import modules
+from zcluster.guest.leaving import after_last_client
 from zcluster.platform.clock import monotonic
 
 P = ParamSpec("P")
@@ -53,12 +61,24 @@ class SignalArrived(BaseException):
     """Ends `sleep_until_signal`. The caller must then call `run_deferred`."""
 
 
+class _HandlerRaised(BaseException):
+    """Carries a handler's exception past each `except Exception` to `run_users_code`."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
 class _Place(enum.Enum):
     """Where a thread is when a signal arrives."""
 
     OPEN = enum.auto()
+    """The handler runs at once."""
+    USERS_CODE = enum.auto()
+    """The handler runs at once, and its exception travels in a `_HandlerRaised`."""
     SHIELDED = enum.auto()
+    """The handler is deferred."""
     ASLEEP = enum.auto()
+    """The handler is deferred, and the sleep ends."""
 
 
 class _Arrival(NamedTuple):
@@ -87,6 +107,8 @@ witness: Final = _Witness()
 _deferred: Final[dict[tuple[int, int], _Arrival]] = {}
 """The waiting signals by (thread, signal number). Only under gevent can there be several threads."""
 _is_installed = False
+lock_checks: Final[list[Callable[[], bool]]] = []
+"""Each returns whether this thread holds a lock of the client. Users' code that runs under one stays shielded."""
 
 os.register_at_fork(after_in_child=_deferred.clear)
 
@@ -96,17 +118,20 @@ def shielded(function: F) -> F:
     """Make signal handlers wait while `function` runs. It may block only in `interruptible` or `Channel.wait`."""
 
     @functools.wraps(function)
-    def shield(*shielded_args: Any, **kwargs: Any) -> Any:
-        if not _is_installed:
-            _install()
+    def shield(*args: Any, **kwargs: Any) -> Any:
         try:
+            _is_shielding = True  # read by `_place_of`
+            if not _is_installed:
+                _install()
             if modules.newest not in _loaded_modules:
                 modules.restore()
-            return function(*shielded_args, **kwargs)
+            if kwargs:
+                return function(*args, **kwargs)
+            return function(*args)  # saves copying an empty dictionary
         finally:
-            del shielded_args  # this ends the shield; see `_place_of`
-            if _deferred and _place_of(sys._getframe()) is _Place.OPEN:
-                run_deferred()
+            _is_shielding = False
+            if _deferred:
+                _run_deferred_if_allowed()
 
     return cast("F", shield)
 
@@ -145,6 +170,43 @@ def interruptible(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     if _deferred:
         run_deferred()
     return function(*args, **kwargs)
+
+
+def run_users_code(function: Callable[..., T], *args: Any) -> T:
+    """Call `function`, which runs code such as a `__reduce__` or a callback, with signal handlers running at once.
+
+    This call raises a handler's exception, even if `function` catches all ordinary ones. The caller must lose nothing
+    by that. Handlers still wait if the thread holds a lock of the client.
+    """
+    try:
+        return _call_users_code(function, args)
+    except _HandlerRaised as carrier:
+        error = carrier.error
+    try:
+        raise error
+    finally:
+        del error  # breaks a cycle with the traceback
+
+
+def _call_users_code(function: Callable[..., T], args: tuple[Any, ...]) -> T:
+    if _deferred:
+        _run_deferred_if_allowed()
+    return function(*args)
+
+
+def _run_deferred_if_allowed() -> None:
+    place = _place_of(sys._getframe())
+    if place is _Place.OPEN:
+        run_deferred()
+    elif place is _Place.USERS_CODE:
+        _carry_exception(run_deferred)
+
+
+def _carry_exception(run: Callable[..., None], *args: Any) -> None:
+    try:
+        run(*args)
+    except (Exception, SystemExit) as error:
+        raise _HandlerRaised(error) from None
 
 
 def sleep_until_signal(sleep: Callable[..., T], *args: Any) -> T:
@@ -207,11 +269,15 @@ def reentered(what: str) -> Conflict:
 
 def start_thread(thread: threading.Thread) -> None:
     """Start a thread from shielded code. With gevent, `start` waits for the greenlet, and a `Timeout` can end that."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and monkey.is_module_patched("threading"):
+    if _has_green_threads():
         sys.modules["gevent"].spawn(thread.start)
     else:
         thread.start()
+
+
+def _has_green_threads() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 class Doorbell:
@@ -247,15 +313,17 @@ class Doorbell:
 
 
 _SHIELD_CODE: Final = shielded(reentered).__code__
-_OPEN_CODES: Final = (interruptible.__code__, run_deferred.__code__)
+_OPEN_CODES: Final = (interruptible.__code__, run_deferred.__code__, _carry_exception.__code__)
 
 
 def _place_of(frame: FrameType | None) -> _Place:
     """Return whether a handler may run now, as the innermost marking function on the stack from `frame` decides."""
     while frame is not None:
         code = frame.f_code
-        if code is _SHIELD_CODE and "shielded_args" in frame.f_locals:
+        if code is _SHIELD_CODE and frame.f_locals.get("_is_shielding"):
             return _Place.SHIELDED
+        if code is _call_users_code.__code__ and not any(holds_lock() for holds_lock in lock_checks):
+            return _Place.USERS_CODE
         if code is sleep_until_signal.__code__:
             return _Place.ASLEEP
         if code in _OPEN_CODES:
@@ -284,6 +352,10 @@ class _Deferring:
         now = monotonic()
         earlier = _deferred.get(key)
         is_impatient = number == _signal.SIGINT and earlier is not None and now - earlier.arrived_at >= IMPATIENT_S
+        if place is _Place.USERS_CODE:
+            _deferred.pop(key, None)
+            _carry_exception(_run_handler, self.handler, number, frame)
+            return
         if place is _Place.OPEN or is_impatient:
             _deferred.pop(key, None)
             try:
@@ -346,17 +418,45 @@ def _install() -> None:
     for number in sorted(_signal.valid_signals()):
         handler = _get_handler(number)
         if callable(handler) and type(handler) is not _Deferring:
-            _wrap_in_place(number, handler)
+            _replace_handler(number, _Deferring(handler))
     _is_installed = True
 
 
-def _wrap_in_place(number: int, handler: SignalHandler) -> None:
-    """Wrap a handler, and keep the kernel's settings: the effect of `siginterrupt`, or the handler of a C library."""
+@after_last_client
+def _uninstall() -> None:
+    """Undo `_install`, unless a call may still rely on it, or another library has patched `_signal` since."""
+    global _is_installed
+    if threading.get_ident() != threading.main_thread().ident or _has_green_threads() or _is_inside_call():
+        return
+    if _signal.signal is not _signal_wrapping or _signal.getsignal is not _getsignal_unwrapping:
+        return
+    try:
+        _is_installed = False
+        for number in _signal.valid_signals():
+            handler = _get_handler(number)
+            if type(handler) is _Deferring:
+                _replace_handler(number, handler.handler)
+        if not _is_installed:  # or else a handler has used a client meanwhile
+            _signal.signal, _signal.getsignal = _set_handler, _get_handler
+    finally:
+        _is_installed = False
+
+
+def _is_inside_call() -> bool:
+    """Return whether any shield is on the stack, as when a signal handler closes the client."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not _SHIELD_CODE:
+        frame = frame.f_back
+    return frame is not None
+
+
+def _replace_handler(number: int, handler: SignalHandler) -> None:
+    """Set a handler, and keep the kernel's settings: the effect of `siginterrupt`, or the handler of a C library."""
     sigaction = ctypes.PyDLL(None).sigaction
     action = (ctypes.c_uint64 * 32)()  # room for a `struct sigaction`
     sigaction(number, None, action)
     try:
-        _set_handler(number, _Deferring(handler))
+        _set_handler(number, handler)
     except ValueError as error:
         # Python refuses in a subinterpreter, or on a thread that only `threading` takes for the main one. No handler
         # runs there. A handler's own ValueError has a deeper traceback.

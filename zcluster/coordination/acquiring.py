@@ -9,6 +9,7 @@ from time import time_ns as time_of_day_ns
 from typing import Any, Final
 
 from zcluster.client.log import LOGGER
+from zcluster.client.shield import run_users_code
 from zcluster.coordination.line import Line
 from zcluster.coordination.queue import Claim, Entry, Queue, Ticket
 from zcluster.coordination.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
@@ -85,7 +86,7 @@ class Acquisition:
                         continue
                     if not warned:
                         warned = True
-                        LOGGER.warning("still waiting for %s: %s", self._queue.name, error)
+                        run_users_code(LOGGER.warning, "still waiting for %s: %s", self._queue.name, error)
                     yield Sleep(POLL_S)
         finally:
             self._line.leave(self._waiter)

@@ -3,6 +3,7 @@
     fakes      what pyfakefs has replaced
     unfaked    the real `os`, `fcntl` and `open`, for descriptors and for a cluster's files
     modules    keeping each module of zcluster loaded once, when a test resets `sys.modules`
+    threads    background threads that outlive an exception
     leaving    what happens when the last client closes
 
 This package imports nothing else of zcluster. The clock is in `platform.clock`, and signal handlers are in

@@ -25,9 +25,13 @@ def note_opened(client: object) -> None:
     _open_clients.add(client)
 
 
+def forget(client: object) -> None:
+    _open_clients.discard(client)
+
+
 def note_closed(client: object) -> None:
     """Run the registered functions if no other client is open."""
-    _open_clients.discard(client)
+    forget(client)
     if not _open_clients:
         for cleanup in reversed(_cleanups):
             cleanup()

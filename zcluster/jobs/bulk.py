@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
+from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Error, InvalidInput, TooLarge, Unknown
 from zcluster.jobs import options, records, transitions
@@ -177,7 +178,7 @@ class _Sweep:
                     yield from self._commit_one(keys, write, decide, doubted)
             yield Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (monotonic() - began)))
         if self._progress is not None:
-            self._progress(self.count)
+            run_users_code(self._progress, self.count)
         if len(page) != PAGE:
             return None
         return next(reversed(page))

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.base.types import SECOND
+from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Change, Sleep, Steps, current_revision, is_outage, retrying
 from zcluster.errors import (
     Conflict,
@@ -301,7 +302,7 @@ def result(job: Handle, deadline: float) -> Steps[Any]:
         signature = UNTYPED
         if function is not None:
             signature = signature_of(function)
-    return signature.decode_result(data)
+    return run_users_code(signature.decode_result, data)
 
 
 def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | bool]) -> Steps[bool]:

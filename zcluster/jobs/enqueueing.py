@@ -12,6 +12,7 @@ from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
+from zcluster.client.shield import run_users_code
 from zcluster.config import Settings
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import (
@@ -186,7 +187,8 @@ def enqueue_many(
         raise InvalidInput("one `unique` text stands for one job; enqueue them one by one")
     template = yield from template_for(function, chosen, settings.value_bytes_max)
     operations_max = settings.transaction_ops_max if directory else records.ADAPTER_OPERATIONS_MAX
-    jobs = (_make(template, args) for args in arguments)
+    made = (_make(template, args) for args in arguments)
+    jobs: Iterator[NewJob] = iter(partial(run_users_code, next, made, None), None)
     if chosen.transaction is not None:
         ids = _put_all(chosen.transaction, jobs, settings.transaction_ops_max)
     else:
@@ -195,7 +197,7 @@ def enqueue_many(
         if isinstance(arguments, Sequence):
             total = len(arguments)
             for args in islice(arguments, len(part), None):
-                _make(template, args)
+                run_users_code(_make, template, args)
         ids = yield from _store_all(part, jobs, total, operations_max)
     return [Handle(template.queue, job_id, directory, template.result_signature) for job_id in ids]
 

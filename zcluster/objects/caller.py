@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
+from zcluster.client.shield import run_users_code
 from zcluster.errors import Compacted, Conflict, Diverged, Error, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.objects import interrupts, rebuilding, versions
 from zcluster.objects.definition import Definition
@@ -113,7 +114,7 @@ class Caller:
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
-        arguments = dump_arguments(method, args, kwargs)
+        arguments = run_users_code(dump_arguments, method, args, kwargs)
         try:
             stream_id = self.open()
             call_id = next(self._ids)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.client.log import LOGGER
+from zcluster.client.shield import run_users_code
 from zcluster.coordination import values
 from zcluster.errors import Conflict, Diverged, Error, Unpicklable
 from zcluster.objects import interrupts
@@ -177,7 +178,7 @@ class Fold:
         if call.method not in self.definition.methods:
             raise self._stuck(self._unknown_method(call.method))
         try:
-            return values.load(call.arguments)
+            return run_users_code(values.load, call.arguments)
         except Exception as error:
             if isinstance(error, MemoryError | RecursionError) or interrupts.interruption(error) is not None:
                 raise

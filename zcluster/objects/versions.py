@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from zcluster.client.shield import run_users_code
 from zcluster.coordination import values
 from zcluster.errors import Compacted, Conflict, Diverged, Unpicklable
 from zcluster.objects.definition import Definition, attributes
@@ -70,7 +71,7 @@ def check_same_class(name: str, definition: Definition, head: Head) -> None:
 def state_of(name: str, definition: Definition, snapshot: Snapshot) -> Any:
     """Unpickle a snapshot's state as an instance of the definition's class."""
     try:
-        return values.load(snapshot.state, definition.cls)
+        return run_users_code(values.load, snapshot.state, definition.cls)
     except Exception as error:
         raise Unpicklable(
             f"this program cannot load the state of object {name!r} ({error!r}); it needs the state's classes"

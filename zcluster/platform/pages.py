@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zcluster import platform
+from zcluster.guest.leaving import after_last_client
 from zcluster.guest.unfaked import fcntl, os
 
 _USERFAULTFD: Final = {"x86_64": 323, "aarch64": 282}
@@ -91,8 +92,11 @@ class Pages:
     def __del__(self) -> None:
         with suppress(Exception):  # unmapped already, or the interpreter is exiting
             if self._descriptors is _descriptors() and not self._overlapping():
-                span = struct.pack("2Q", self._start, self._end - self._start)
-                fcntl.ioctl(self._descriptors.faults, _UFFDIO_UNREGISTER, span)
+                self.unregister()
+
+    def unregister(self) -> None:
+        span = struct.pack("2Q", self._start, self._end - self._start)
+        fcntl.ioctl(self._descriptors.faults, _UFFDIO_UNREGISTER, span)
 
 
 _protected: Final[weakref.WeakSet[Pages]] = weakref.WeakSet()
@@ -108,6 +112,16 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+@after_last_client
+def _unprotect_all() -> None:
+    """Stop watching all pages. They count as written from now on."""
+    with _lock:
+        for pages in list(_protected):
+            _protected.discard(pages)
+            with suppress(OSError):  # unmapped already
+                pages.unregister()
 
 
 def protect(start: int, end: int) -> Pages | None:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.coordination import steps
 from zcluster.errors import ActorDied, Busy, Closed, Error, Timeout, UnknownService
+from zcluster.guest.threads import keep_running
 from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.services import backend as backends
 from zcluster.services import rebalancing, records
@@ -552,7 +553,7 @@ class Routes:
 
 
 def _start_thread(target: Callable[[], None], name: str) -> None:
-    threading.Thread(target=target, name=name, daemon=True).start()
+    threading.Thread(target=keep_running, args=(target,), name=name, daemon=True).start()
 
 
 _routes: Final[dict[tuple[int, ServiceBackend], Routes]] = {}

@@ -228,7 +228,7 @@ def check_context() -> None:
     started: list[threading.Thread] = []
     try:
         for _ in range(CONTEXT_THREADS):
-            thread = threading.Thread(target=gate.wait, daemon=True)
+            thread = threading.Thread(target=gate.wait, name="zcluster-probe", daemon=True)
             thread.start()
             started.append(thread)
     except (RuntimeError, MemoryError):

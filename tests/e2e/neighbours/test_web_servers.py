@@ -32,7 +32,7 @@ def use():
 use()
 if "uwsgi" in sys.modules and "py-call-uwsgi-fork-hooks" not in sys.modules["uwsgi"].opt:
     # A thread that runs during such a fork can block the worker, as zcluster warns. Wait until all sleep for long.
-    while any(each._until < time.monotonic_ns() + 3 * 10**9 for each in channel._channels):
+    while any(each._until < time.monotonic_ns() + 3 * 10**9 for each in channel._channels.values()):
         time.sleep(0.1)
 if "REPLACE_HOOK" in os.environ:
     import uwsgi

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import queue
 import select
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -161,6 +163,20 @@ def test_answers_come_without_a_waiter(client: Client) -> None:
     client.call(b"first")
     assert client.send(b"alone")
     client.until(lambda: b"alone" in client.answers)
+
+
+def test_the_background_thread_reports_an_exception_and_goes_on(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports: queue.SimpleQueue[threading.ExceptHookArgs] = queue.SimpleQueue()
+    monkeypatch.setattr(threading, "excepthook", reports.put)
+    has_run = threading.Event()
+    with client.channel.lock:
+        client.channel.after(sys.exit, "from a log handler")
+        client.channel.after(has_run.set)
+    client.channel.kick()
+    assert reports.get(timeout=30).exc_type is SystemExit
+    assert has_run.wait(30)
 
 
 def test_multipart_messages_arrive_whole(client: Client) -> None:

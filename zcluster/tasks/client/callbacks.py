@@ -26,7 +26,7 @@ class Callbacks:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._queue: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()  # gevent may replace it
+        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()  # gevent may replace it
         self._unfinished = 0
         self._thread: threading.Thread | None = None
         self.here: list[Callable[[], object]] | None = None
@@ -42,6 +42,11 @@ class Callbacks:
             self._thread = threading.Thread(target=self._run, name="zcluster-callbacks", daemon=True)
             start_thread(self._thread)
 
+    def rest(self) -> None:
+        """Let the thread end as soon as no callback is left. Needs the channel's lock."""
+        if self._thread is not None:
+            self._queue.put(None)
+
     def done(self) -> bool:
         """Return whether all callbacks have finished, apart from the one that is calling this."""
         return self._unfinished <= (threading.current_thread() is self._thread)
@@ -51,6 +56,8 @@ class Callbacks:
             try:
                 callback = self._queue.get(timeout=IDLE_S)
             except queue.Empty:
+                callback = None
+            if callback is None:
                 with self._channel.lock:
                     if self._queue.empty():
                         self._thread = None

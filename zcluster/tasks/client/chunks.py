@@ -6,6 +6,7 @@ exceeds a fair share of the remaining items, so that the workers finish together
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
@@ -16,11 +17,25 @@ CHUNK_NS: Final = 8 * MS
 ITEMS_MAX: Final = 32_768
 GROWTH: Final = 16
 """A chunk is at most this many times as large as an earlier one, because early measurements are unreliable."""
+_INTEGER_BYTES: Final = {pickle.BININT1: 1, pickle.BININT2: 2, pickle.BININT: 4}
 
 
 def size_for_duration(duration: float, item_duration: float, earlier_size: int, size_max: int) -> int:
     """Return how many items take about `duration`: at least one, and within GROWTH and `size_max`."""
     return max(1, min(int(duration / item_duration), GROWTH * earlier_size, size_max))
+
+
+def duration_in(result: bytes) -> int | None:
+    """Read the duration at the start of a pickled `ChunkResult`, without unpickling the results after it."""
+    head = bytes(result[2:32])  # after the protocol's number
+    if head.startswith(pickle.FRAME):
+        head = head[9:]
+    if head.startswith(pickle.LONG1):
+        return int.from_bytes(head[2 : 2 + head[1]], "little")
+    size = _INTEGER_BYTES.get(head[:1])
+    if size is None:
+        return None
+    return int.from_bytes(head[1 : 1 + size], "little")
 
 
 class Chunker:

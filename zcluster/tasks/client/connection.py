@@ -413,6 +413,8 @@ class Link:
             self._output.apply_all()
             dropped = self.count_awaited()
             self.fail_all(Closed("the pool was closed before the task had finished"))
+            self.callbacks.rest()
+            self.relays.rest()
             sent_bye = self.send(p.pack(p.BYE))
         if sent_bye:
             with suppress(Closed):

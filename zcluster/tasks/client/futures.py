@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.client.shield import interruptible, reentered, shielded
+from zcluster.client.shield import interruptible, reentered, run_users_code, shielded
 from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping import payload
@@ -152,8 +153,24 @@ def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> No
             finally:
                 link.callbacks.here = None
             link.channel.kick(recheck=True)
-        for call_back in callbacks:
-            call_back()
+        _call_back(link, callbacks)
+
+
+def _call_back(link: Link, callbacks: list[Callable[[], object]]) -> None:
+    """Run callbacks in this thread. If a signal handler raises, leave those that have not begun to the link's."""
+    remaining = deque(callbacks)
+
+    def call_all() -> None:
+        while remaining:
+            callback = remaining.popleft()
+            callback()
+
+    try:
+        run_users_code(call_all)
+    finally:
+        with link.channel.lock:
+            for callback in remaining:
+                link.callbacks.put(callback)
 
 
 def stop_tasks(futures: Iterable[Future[Any]]) -> None:

@@ -17,7 +17,7 @@ from itertools import chain, repeat
 from typing import Any, Final, cast
 
 from zcluster.base.types import MS
-from zcluster.client.shield import interruptible, noting_handlers, shielded, witness
+from zcluster.client.shield import interruptible, noting_handlers, run_users_code, shielded, witness
 from zcluster.errors import Error, Unpicklable
 from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
@@ -25,7 +25,7 @@ from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
-from zcluster.tasks.client.chunks import Chunker
+from zcluster.tasks.client.chunks import Chunker, duration_in
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
@@ -66,6 +66,7 @@ class Chunk:
 
     number = 0
     sent = False
+    _is_measured = False
     on_reclaimed: Callable[[Any], None] | None = None
 
     def __init__(self, owner: Map, items: list[Any], whole: Chunk | None = None) -> None:
@@ -139,6 +140,17 @@ class Chunk:
             whole._end((RETURNED, b"", None))
 
     # -- decoding -----------------------------------------------------------------------------------------------------
+    def measure(self) -> None:
+        """Tell the chunker how long the calls took. This runs no code of the results, so the lock may be held."""
+        if not self.flags & CHUNK or self.parts or not isinstance(self._state, tuple):
+            return
+        status, data, buffers = self._state
+        if type(buffers) is payload.Loaded:
+            self.decode()
+        elif status == RETURNED and (nanoseconds := duration_in(buffers[0] if buffers else data)) is not None:
+            self._is_measured = True
+            self.owner.chunker.measured(nanoseconds, self.count)
+
     def decode(self) -> Results:
         """Return the results of a chunk that is done. They are unpickled once."""
         if self._decoded is None:
@@ -155,13 +167,14 @@ class Chunk:
         if isinstance(self._state, BaseException):
             error: BaseException | None = self._state
         else:
-            value, error = payload.outcome(*self._state)
+            value, error = run_users_code(payload.outcome, *self._state)
         if error is not None:
             return [None] * self.count, {0: error}
         if not self.flags & CHUNK:
             return [value], {}
         nanoseconds, results, failures = value
-        self.owner.chunker.measured(nanoseconds, len(results))
+        if not self._is_measured:
+            self.owner.chunker.measured(nanoseconds, len(results))
         return results, failures
 
 
@@ -212,7 +225,7 @@ class Map:
         self._in_flight = 0
         self._failure: BaseException | None = None
         self.items_done = 0
-        self.pump()
+        self._begin()
 
     # -- submitting ---------------------------------------------------------------------------------------------------
     def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
@@ -247,6 +260,19 @@ class Map:
         return each * self._link.sender.workers
 
     @shielded
+    def _begin(self) -> None:
+        """Submit the first chunks. They are pickled without the lock, so that signal handlers need not wait."""
+        is_eager, self._eager = self._eager, False
+        try:
+            self.pump()
+        except BaseException:
+            self.end()
+            raise
+        self._eager = is_eager
+        if is_eager and not self._exhausted:
+            self.pump()  # in case all those chunks have ended already
+
+    @shielded
     def pump(self) -> None:
         """Submit chunks up to the target. Wait until half have returned, so that many chunks share a message."""
         target = self._in_flight_target()
@@ -262,18 +288,23 @@ class Map:
                     size = min(size, self._buffersize - self._unread)
                 if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * target):
                     break
-                self._read(size)
+                if self._eager:
+                    self._submit(self.chunker.read(size))
+                else:
+                    self._read_interruptibly(size)
             self._link.flush()
 
-    def _read(self, size: int) -> None:
-        """Submit up to `size` items. The input is exhausted when it yields none; its exception is raised later."""
-        if self._eager:
-            items = self.chunker.read(size)
-        else:  # the user's iterator may block
-            with noting_handlers():
-                items = interruptible(self.chunker.read, size)
-                if witness.raised is not None:
-                    raise witness.raised
+    def _read_interruptibly(self, size: int) -> None:
+        """Submit up to `size` items. A signal handler's exception is raised at once, unlike that of the input."""
+        with noting_handlers():
+            items = interruptible(self.chunker.read, size)
+            if witness.raised is None:
+                self._submit(items)
+            if witness.raised is not None:
+                raise witness.raised
+
+    def _submit(self, items: list[Any]) -> None:
+        """Submit items of the input, which is exhausted if there are none."""
         if not items:
             self._exhausted = True
             return
@@ -321,7 +352,7 @@ class Map:
         self.items_done += chunk.count
         if self._eager and not self._exhausted:
             if self.chunker.item_ns is None or chunk.count >= self.chunker.largest:
-                chunk.decode()
+                chunk.measure()
             self.pump()
         if self._on_chunk_done is not None:
             self._on_chunk_done()
@@ -369,7 +400,7 @@ class Map:
         first = min(failures)
         failure = failures[first]
         if isinstance(failure, bytes):
-            failure = payload.load_exception(failure)
+            failure = run_users_code(payload.load_exception, failure)
         return results[:first], failure
 
     def left_s(self) -> float | None:

@@ -17,6 +17,7 @@ from typing import Final
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.log import LOGGER
+from zcluster.client.shield import run_users_code
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.definitions import Kind
 from zcluster.tasks import protocol as p
@@ -224,7 +225,7 @@ class Sender:
     def log(self, level: int, text: str, *arguments: object) -> None:
         """Log a message once the lock has been released."""
         if LOGGER.isEnabledFor(level):
-            self._channel.after(LOGGER.log, level, text, *arguments)
+            self._channel.after(run_users_code, LOGGER.log, level, text, *arguments)
 
     # -- a change of router -------------------------------------------------------------------------------------------
     def connect(self, hello: p.Hello) -> bool:

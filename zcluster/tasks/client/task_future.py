@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from zcluster.base.internals import HidesInternals
 from zcluster.client.channel import futures_lock
-from zcluster.client.shield import interruptible, shielded
+from zcluster.client.shield import run_users_code, shielded
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import reduce_future
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
@@ -158,7 +158,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
             if not self.done():
                 super().add_done_callback(fn)
                 return
-        interruptible(super().add_done_callback, fn)
+        run_users_code(super().add_done_callback, fn)
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
@@ -252,7 +252,7 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
         """Unpickle the outcome into the result or the exception, in the calling thread."""
         encoded = self._outcome
         if encoded is not None:
-            decoded = payload.outcome(*encoded)
+            decoded = run_users_code(payload.outcome, *encoded)
             with futures_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
                     self._result, self._exception = decoded

@@ -1,0 +1,14 @@
+"""A map learns how long a chunk took without unpickling its results."""
+
+import pytest
+
+from zcluster.shipping import payload
+from zcluster.shipping.calls import ChunkResult
+from zcluster.tasks.client.chunks import duration_in
+
+
+@pytest.mark.parametrize("duration_ns", [0, 255, 256, 70_000, 2**31, 10**15])
+@pytest.mark.parametrize("result", [1, bytes(1 << 20), lambda: 1], ids=["small", "large", "code"])
+def test_the_duration_is_read_from_the_start_of_the_pickle(duration_ns, result):
+    data, buffers = payload.dump(tuple(ChunkResult(duration_ns, [result], {})))
+    assert duration_in(buffers[0] if buffers else data) == duration_ns
