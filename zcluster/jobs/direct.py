@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -15,9 +15,10 @@ from zcluster.jobs import children, django_tasks, options
 from zcluster.jobs.definition import JobSpec, defined, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.info import failure, job_info
-from zcluster.jobs.records import FORMAT, JobRecord, Wait
+from zcluster.jobs.records import FORMAT, JobRecord
 from zcluster.jobs.request import Options
-from zcluster.jobs.run import Child, Run, current
+from zcluster.jobs.run import Child, EndedSleep, Run, current
+from zcluster.jobs.steps import encode_result
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ class DirectRun(Run):
 
         def finish(result: object) -> object:
             self._used.add(name)
-            self._encode_result(name, signature_of(function), result)
+            encode_result(name, signature_of(function), result)
             return result
 
         async def finish_later() -> object:
@@ -198,10 +199,5 @@ class DirectRun(Run):
         self._check_unused(name)
         self._used.add(name)
 
-    def _store(self, name: str, kind: str, value: bytes, *others: object) -> bool:
-        """Store nothing and report success, so that the inherited `sleep` works without a store."""
-        return True
-
-    def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
-        """Return at once, so that the inherited `sleep` takes no time."""
-        pass
+    def _sleep(self, name: str, duration: int) -> Coroutine[Any, Any, None]:
+        return EndedSleep()

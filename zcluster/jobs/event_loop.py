@@ -7,7 +7,7 @@ overlapping jobs it runs all the time (see `host`). Dask calls tasks from severa
 from __future__ import annotations
 
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import cache
@@ -20,6 +20,8 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     import asyncio
 
+    from zcluster.jobs.journal import Journal
+
 T = TypeVar("T")
 
 _starting: Final = threading.Lock()
@@ -30,9 +32,23 @@ _inherited: Final[list[object]] = []
 @cache
 def get() -> asyncio.AbstractEventLoop:
     """Return this process's loop."""
-    import asyncio  # slow to import, and many programs have no coroutines
+    from zcluster.jobs.branches import loop  # asyncio is slow to import, and many programs have no coroutines
 
-    return asyncio.new_event_loop()
+    return loop.new_loop()
+
+
+def run_body(journal: Journal, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+    """Return a coroutine that awaits `call()` as the function of a job."""
+    from zcluster.jobs.branches import loop
+
+    return loop.run_body(journal, call)
+
+
+def stop(task: asyncio.Task[Any]) -> bool:
+    """Cancel the task of a job, such that a workflow does not store this as a cancellation of its steps."""
+    from zcluster.jobs.branches import loop
+
+    return loop.stop(task)
 
 
 def _forget() -> None:
@@ -64,7 +80,7 @@ def run(coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:
         if not task.done():  # a signal, or SystemExit in another task, has stopped the loop
             if interrupt.requested:
                 interrupt.note_stack(stacks.of_task(task))
-            task.cancel()
+            stop(task)
             with suppress(BaseException):
                 loop.run_until_complete(task)
 

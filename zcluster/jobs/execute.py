@@ -12,7 +12,7 @@ import inspect
 import os
 import pickle
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from types import CoroutineType
@@ -24,11 +24,22 @@ from zcluster import platform
 from zcluster.base.types import SECOND
 from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
-from zcluster.jobs import child_retries, event_loop, hooks, logs, messages, rate, records, shell_arguments, stacks
+from zcluster.jobs import (
+    child_retries,
+    event_loop,
+    hooks,
+    logs,
+    messages,
+    parameters,
+    rate,
+    records,
+    shell_arguments,
+    stacks,
+)
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.hooks import Hooks
-from zcluster.jobs.journal import Journal, Replaced, Suspend, patiently
+from zcluster.jobs.journal import LOGGER, Ending, Halt, Journal, Replaced, Suspend, patiently
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
 from zcluster.jobs.retries import outcome_of
@@ -174,6 +185,7 @@ class JobTask:
         self.is_async = inspect.iscoroutinefunction(function)
         self.memory_bytes_max = target.memory_bytes_max
         self._function = function
+        self._has_warned = False
         self._spec = required_spec(function)
         self._signature = signature_of(function)
         self._keys = QueueKeys(target.queue)
@@ -219,7 +231,7 @@ class JobTask:
         try:
             with run._uncommitted.checking():
                 if self.is_async:
-                    result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
+                    result = event_loop.run(self._await(run, arguments))
                 elif self._around:
                     result = hooks.call_within(self._around, run, partial(self._call, arguments))
                 else:
@@ -254,7 +266,7 @@ class JobTask:
             with logs.error_scope(journal), connection_care(is_async=True):
                 try:
                     with run._uncommitted.checking():
-                        result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
+                        result = await self._await(run, arguments)
                 except BaseException as error:
                     if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                         raise
@@ -322,16 +334,30 @@ class JobTask:
 
     def _invoke(self, arguments: bytes) -> Any:
         """Decode the arguments, and call the job's function. A coroutine is returned without being run."""
-        journal = current.get()._journal
+        run = current.get()
+        run._parameter_names = self._signature.positional_names
+        journal = run._journal
         if journal.record.texts:
             arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts)
-        args, kwargs = self._signature.decode_arguments(arguments, journal.is_replay)
+        args, kwargs = parameters.decode(journal, self._signature, arguments)
         return self._function(*args, **kwargs)
 
     def _call(self, arguments: bytes) -> Any:
         """Like `_invoke`, but run a returned coroutine to its end."""
-        result = self._invoke(arguments)
-        return event_loop.run(result) if type(result) is CoroutineType else result  # from a decorator's plain wrapper
+        journal = current.get()._journal
+        try:
+            result = self._invoke(arguments)
+            if type(result) is CoroutineType:  # from a decorator's plain wrapper
+                return event_loop.run(event_loop.run_body(journal, lambda: result))
+            return result
+        finally:
+            if journal.in_flight and not interrupt.requested:
+                journal.drain()
+
+    def _await(self, run: Run, arguments: bytes) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that runs an `async def` inside the hooks of `around`."""
+        body = partial(event_loop.run_body, run._journal, partial(self._invoke, arguments))
+        return hooks.await_within(self._around, run, body)
 
     def _raised(self, journal: Journal, error: BaseException, forks: int) -> Outcome:
         """Return the outcome of a run whose function has raised `error`, and log it if it is a failure.
@@ -347,7 +373,7 @@ class JobTask:
             with suppress(Replaced, Suspend):
                 child_retries.store_verdict(journal, error)
         if journal.ending is not None:
-            return _ended(journal.ending)
+            return self._ended(journal, journal.ending)
         skipped = stacks.count_callers(error)
         outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
         return logs.report_exception(journal, error, outcome, self._spec.retries)
@@ -360,24 +386,32 @@ class JobTask:
         if liveness.forks != forks:
             exit_fork()
         if journal.ending is not None:
-            return _ended(journal.ending)
+            return self._ended(journal, journal.ending)
         if journal.has_received:
             messages.warn_of_unreceived(journal)
         if result is None:
             return Returned(NONE, journal.has_data)
         try:
             what = f"the result of {self._spec.name}"
-            data = self._signature.result.encode(result, what)
+            data, change = self._signature.result.encode_loosely(result, what)
+            if change and not self._has_warned:
+                self._has_warned = True
+                LOGGER.warning("%s is stored, but comes back different: %s", what, change)
             if len(data) > INLINE_BYTES_MAX:
                 journal.check_size(data, f"{what} has")
         except Exception as error:  # if it left the task, the job would count as not started, and run again
             return logs.report_exception(journal, error, describe(error, final=True), self._spec.retries)
         return Returned(data, journal.has_data)
 
-
-def _ended(ending: Suspend | Replaced) -> Outcome:
-    """Return the outcome of a run that its journal has ended: the workflow waits, or the run has lost its job."""
-    return Suspended(ending.wait) if isinstance(ending, Suspend) else Lost("it was replaced", charged=False)
+    def _ended(self, journal: Journal, ending: Ending) -> Outcome:
+        """Return the outcome of a run that its journal has ended."""
+        if isinstance(ending, Suspend):
+            return Suspended(ending.wait)
+        if isinstance(ending, Halt):
+            error = ending.error.with_traceback(ending.__traceback__)
+            outcome = describe(error, skipped_frames=stacks.count_callers(error), final=True)
+            return logs.report_exception(journal, error, outcome, self._spec.retries)
+        return Lost("it was replaced", charged=False)
 
 
 @lru_cache(maxsize=1024)

@@ -120,7 +120,7 @@ class _Overlapping:
         try:
             loop.run_forever()
         finally:  # after a signal, the `finally` blocks of the coroutines still run
-            if unfinished := [task for task in self._coroutines.values() if task.cancel()]:
+            if unfinished := [task for task in self._coroutines.values() if event_loop.stop(task)]:
                 loop.run_until_complete(asyncio.wait(unfinished))
 
     def _read(self) -> None:
@@ -169,7 +169,7 @@ class _Overlapping:
     def _cancel(self, job_id: str) -> None:
         """Cancel a run if it is a coroutine. A run on a thread cannot be cancelled."""
         if job_id in self._coroutines:
-            self._coroutines[job_id].cancel()
+            event_loop.stop(self._coroutines[job_id])
 
     def _on_task_end(self, job_id: str, task: asyncio.Task[None]) -> None:
         """Forget an ended coroutine. For a cancelled one, send an empty report, unless the process is stopping."""

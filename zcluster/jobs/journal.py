@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
@@ -22,12 +24,17 @@ from zcluster.jobs.transitions import Version, Write, add_write
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
+    from zcluster.jobs.branches.timeline import Timeline
 
 T = TypeVar("T")
 
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 RETRY_S: Final = 0.2
 UNAVAILABLE: Final = (Timeout, NoQuorum, Unknown, Busy)
+DRAIN_POLL_S: Final = 0.005
+
+enclosing_step: Final[ContextVar[str]] = ContextVar("zcluster.jobs.step", default="")
+"""The name of the step whose function is being called."""
 
 
 class Suspend(BaseException):
@@ -40,6 +47,18 @@ class Suspend(BaseException):
 
 class Replaced(BaseException):
     """Ends a run whose job was cancelled, or given to another job runner."""
+
+
+class Halt(BaseException):
+    """Ends a run that cannot go on correctly. The job fails with `error`, past any handler and without retries."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+Ending = Suspend | Replaced | Halt
+ENDINGS: Final = (Suspend, Replaced, Halt)
 
 
 def patiently(call: Callable[[], T]) -> T:
@@ -71,13 +90,20 @@ class Journal:
         failed_children: name -> queue and id, for each child whose failure this run has raised.
         has_received: this run has called `receive`.
         may_rerun: False once a job with `rerun=False` has begun. A fault must then not start it again.
+        timeline: orders the branches of an `async def`.
+        in_flight: the steps that have begun and are not stored yet, on any thread.
+        places: the waits that this run has come to; see `deadlines.place_of`.
+        before_wait: is called before the run is suspended.
     """
 
     has_data = False
     has_received = False
     may_rerun = True
-    ending: Suspend | Replaced | None = None
+    ending: Ending | None = None
+    timeline: Timeline | None = None
+    before_wait: Callable[[], None] | None = None
     final_error: Exception | None = None
+    _ended_steps: frozenset[str] = frozenset()  # those in whose functions the ending was raised
 
     def __init__(self, keys: QueueKeys, job_id: str, claim: bytes, connect: Callable[[], Client]) -> None:
         self.keys = keys
@@ -85,6 +111,8 @@ class Journal:
         self.record: JobRecord = records.JOB.read(job_id, claim)
         self.connect = connect
         self.failed_children: dict[str, tuple[str, str]] = {}
+        self.in_flight: set[object] = set()
+        self.places: set[str] = set()
         self._claim = claim
 
     @cached_property
@@ -116,6 +144,39 @@ class Journal:
     def outcomes(self) -> dict[str, StepRecord]:
         """The stored facts other than steps, by name: failures of steps, results of children, and the like."""
         return self._list(self.data.outcomes)
+
+    def load(self) -> None:
+        """Fill the cached properties, before several threads can ask for them."""
+        _ = self.steps, self.outcomes, self.epoch
+
+    def read_again(self, step: str, outcome: str) -> None:
+        """Bring a step and an outcome up to date that this run may have stored."""
+        for table, prefix, name in ((self.steps, self.data.steps, step), (self.outcomes, self.data.outcomes, outcome)):
+            if value := self.get(prefix + name):
+                table[name] = records.STEP.read(name, value)
+
+    @property
+    def _attempt_name(self) -> str:
+        record = self.record  # a retry changes one of these fields
+        deferrals = f"+{record.deferrals}" if record.deferrals else ""
+        return f"{record.queued:x} {record.failures}{deferrals}"
+
+    @cached_property
+    def epoch(self) -> str:
+        """Names the runs that share their failures and their history. A retry begins a new epoch, except after a halt.
+
+        A halt stores its epoch in the outcome "halt ATTEMPT". The next attempt claims that in "heir ATTEMPT".
+        """
+        own = self._attempt_name
+        for name, halt in list(self.outcomes.items()):
+            if halt.kind != "halt" or name == f"halt {own}":
+                continue
+            heir = name.replace("halt", "heir", 1)
+            if heir not in self.outcomes:
+                self.store_outcome(heir, "heir", own.encode())
+            if self.outcomes[heir].value == own.encode():
+                return halt.value.decode()
+        return own
 
     def _list(self, prefix: str) -> dict[str, StepRecord]:
         listing = patiently(lambda: self.connect().kv.list(prefix))
@@ -194,6 +255,16 @@ class Journal:
             self.end(Suspend())
         return stored is not None
 
+    def store_outcome(self, name: str, kind: str, value: bytes) -> None:
+        """Store a fact that later runs must see too, other than a finished step, and add it to `outcomes`."""
+        self.commit(step_write(self.data.outcomes + name, kind, value))
+        self.outcomes[name] = StepRecord(FORMAT, kind, 0, value)
+
+    def flush_history(self) -> None:
+        """Store the order of the events so far. This comes before each effect that may depend on it."""
+        if self.timeline is not None and self.timeline.turns is not None:
+            self.timeline.history.flush()
+
     def begin_once(self) -> bool:
         """Note that the job's function is about to be called. Return False if it has been called before."""
         self.may_rerun = False
@@ -209,12 +280,55 @@ class Journal:
         )
 
     # -- ending -------------------------------------------------------------------------------------------------------
-    def end(self, ending: Suspend | Replaced) -> NoReturn:
+    def end(self, ending: Ending) -> NoReturn:
         """Raise the exception that ends this run, and remember it in case the job's function swallows it."""
-        self.ending = ending
-        raise ending
+        if self.ending is None or not isinstance(ending, Suspend):
+            self.ending = ending
+        self._ended_steps |= {enclosing_step.get()}
+        if self.timeline is not None:
+            self.timeline.note_ending()
+        raise self.ending
+
+    def suspend(self, wait: Wait) -> NoReturn:
+        if self.before_wait is not None:
+            self.before_wait()
+        self.end(Suspend(wait))
+
+    def halt(self, error: Exception) -> NoReturn:
+        """Fail the job in such a way that a retry continues on the same path."""
+        self.flush_history()
+        name = f"halt {self._attempt_name}"
+        if name not in self.outcomes:
+            self.store_outcome(name, "halt", self.epoch.encode())
+        self.end(Halt(error))
 
     def check_going(self) -> None:
-        """Raise the ending again, if the job's function has caught it and gone on."""
-        if self.ending is not None:
-            raise self.ending
+        """Raise the ending again, if the job's function has gone on. A step in flight may still make inner steps."""
+        if self.ending is None:
+            return
+        if not self.is_draining() or enclosing_step.get() in ("", *self._ended_steps):
+            self.end(self.ending)
+
+    def is_draining(self) -> bool:
+        """Return whether the run is ending, but may still store the steps that are in flight."""
+        return isinstance(self.ending, Suspend | Halt)
+
+    @contextmanager
+    def flying(self, step: object) -> Iterator[None]:
+        """Count a step as in flight. It is added before the check, so that `drain` cannot miss it."""
+        self.in_flight.add(step)
+        try:
+            self.check_going()
+            yield
+        finally:
+            self.land(step)
+
+    def land(self, step: object) -> None:
+        self.in_flight.discard(step)
+        if self.timeline is not None and not self.in_flight:
+            self.timeline.wake()
+
+    def drain(self) -> None:
+        """Wait for the steps that other threads have in flight, which the next run would otherwise repeat."""
+        while self.in_flight and self.is_draining():
+            time.sleep(DRAIN_POLL_S)

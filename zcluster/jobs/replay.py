@@ -176,17 +176,20 @@ def _holds_error(value: Any) -> bool:
 
 
 def load_exception(stored: bytes) -> Exception:
-    """Return the exception that `dump_exception` has encoded, or a RuntimeError with its text if that fails."""
+    """Return the exception that `dump_exception` has encoded, or a RuntimeError with its text if it has no pickle.
+
+    Raises:
+        Exception: The pickle cannot be loaded, as when its class has been removed.
+    """
     text, data = decode_plain(stored)
-    try:
-        loaded = values.load(data)
-        if isinstance(loaded, tuple):  # this form and a bare exception are from an earlier release
-            loaded = rebuild(*loaded)
-        pair: list[Any] = loaded if isinstance(loaded, list) else [loaded, []]
-        error: Exception = pair[0]
-        lost = pair[1]
-    except Exception:  # the class may have been removed since
+    if not data:
         return RuntimeError(f"this step failed in an earlier run, with {text}")
+    loaded = values.load(data)
+    if isinstance(loaded, tuple):  # this form and a bare exception are from an earlier release
+        loaded = rebuild(*loaded)
+    pair: list[Any] = loaded if isinstance(loaded, list) else [loaded, []]
+    error: Exception = pair[0]
+    lost = pair[1]
     if lost:
         logging.getLogger("zcluster.jobs").warning(
             "a step's exception is raised again without %s, which could not be stored; "

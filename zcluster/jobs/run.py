@@ -5,23 +5,22 @@ begins from the top. For that run to take the same path, everything that the wor
 
     a result, a signal, a timeout      for the life of the job
     the failure of a step or a child   until the attempt itself fails; a retry tries the step or child again
+    the order of events in branches    likewise, with the cancellations of steps; see `branches`
 """
 
 from __future__ import annotations
 
 import inspect
+import threading
 import time
-from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack, overload
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.base.types import SECOND
-from zcluster.databases.watching import watch_writes
 from zcluster.errors import (
     Conflict,
     InvalidInput,
@@ -29,29 +28,24 @@ from zcluster.errors import (
     LimitReached,
     NoQuorum,
     Timeout,
-    TooLarge,
     Unknown,
     WrongType,
 )
-from zcluster.jobs import children, messages, records, room
+from zcluster.jobs import children, deadlines, messages, parameters, records, room
 from zcluster.jobs.info import failure, job_info
-from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
+from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, enclosing_step, step_write
 from zcluster.jobs.options import Duration, checked_duration, checked_name, checked_time
 from zcluster.jobs.records import ENDED, JobRecord, QueueKeys, Wait
 from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options
-from zcluster.jobs.retries import Retry
-from zcluster.jobs.schedule import NEVER
-from zcluster.jobs.transitions import Write, add_write
+from zcluster.jobs.steps import Call, StepCall, reading
+from zcluster.jobs.transitions import add_write
 from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
 from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
-    from zcluster.databases.writes import Block
     from zcluster.jobs.django_tasks import DjangoTask
 
 P = ParamSpec("P")
@@ -63,15 +57,22 @@ PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_PAUSE_S: Final = 10.0
 
 current: Final[ContextVar[Run]] = ContextVar("zcluster.jobs.current")
-_enclosing_step: Final[ContextVar[str]] = ContextVar("zcluster.jobs.step", default="")
-"""The name of the step whose function is being called."""
 
 
-class _Over:
-    """The result of a sleep, which an `async def` may await."""
+class EndedSleep(Coroutine[Any, Any, None]):
+    """The result of a sleep that has ended, which an `async def` may await or make a task of."""
 
     def __await__(self) -> Generator[None, None, None]:
         yield from ()
+
+    def send(self, value: Any) -> NoReturn:
+        raise StopIteration
+
+    def throw(self, *error: Any) -> NoReturn:
+        raise error[0]
+
+    def close(self) -> None:
+        pass
 
 
 def _remaining(what: str, value: Duration | datetime) -> int:
@@ -91,6 +92,7 @@ class Run:
     """
 
     _progress_at = 0.0
+    _parameter_names: Sequence[str] = ()
 
     def __init__(self, journal: Journal) -> None:
         self.id = journal.id
@@ -99,6 +101,7 @@ class Run:
         self.attempt = journal.record.attempt
         self._journal = journal
         self._uncommitted = UncommittedSteps(journal)
+        self._preparing = threading.Lock()
         self._used: set[str] = set()
         self._calls: dict[str, int] = {}  # name -> the calls of that step, or of that child's `result`, so far
         self._received: dict[str, int] = {}  # name -> the calls of `receive` so far
@@ -152,23 +155,28 @@ class Run:
         A step that is cut short runs again. One that raises runs again when the job is retried. For an `async def`,
         await the step. A step that writes in an SQL transaction around it is stored when that transaction commits.
 
-        An exception of the function is passed on.
-
-        Raises:
-            WrongType, TooLarge: The function's result cannot be stored.
+        An exception of the function is passed on. A result that cannot be stored, or that no longer fits the code after
+        a deploy, fails the job past any handler.
         """
         self._check_step(name, function)
-        stored, signature = self._begin(name, "step"), signature_of(function)
+        self._begin(name, "step")
+        journal, timeline = self._journal, self._journal.timeline
+        bound = partial(function, *args, **kwargs)
+        signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
+        call = StepCall(journal, name, self._count_call(name), self._used, bound, signature, self._uncommitted)
         result: Any
         if inspect.iscoroutinefunction(function):
-            result = self._await_step(name, stored, signature, partial(function, *args, **kwargs))
+            from zcluster.jobs.branches import awaiting
+
+            result = awaiting.step(call)
+            if timeline is not None and timeline.is_in_body():
+                timeline.unawaited.add(result)
         else:
-            with self._attempting(name), watch_writes() as block:
-                result = (
-                    function(*args, **kwargs) if stored is None else signature.decode_result(stored, in_workflow=True)
-                )
-            if stored is None:
-                self._store_result(name, signature, result, block)
+            if timeline is not None:
+                from zcluster.jobs.branches import awaiting
+
+                awaiting.before_blocking_step(call)
+            result = call.run()
         typed: T = result
         return typed
 
@@ -176,48 +184,36 @@ class Run:
         if not callable(function):
             raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
 
-    async def _await_step(self, name: str, stored: bytes | None, signature: Signature, call: Callable[[], Any]) -> Any:
-        import asyncio
-
-        with self._attempting(name), watch_writes() as block:
-            result = await call() if stored is None else signature.decode_result(stored, in_workflow=True)
-        if stored is None:
-            await asyncio.to_thread(self._store_result, name, signature, result, block)
-        return result
-
-    def _encode_result(self, name: str, signature: Signature, result: object) -> bytes:
-        what = f"the result of step {name!r}"
-        if inspect.iscoroutine(result):
-            result.close()
-            raise WrongType(f"{what} is a coroutine; pass the `async def` itself to the step, and await the step")
-        return signature.result.encode(result, what)
-
-    def _store_result(self, name: str, signature: Signature, result: object, block: Block) -> None:
-        """Store a step's result, once the SQL writes of `block` are committed. An unstorable one is a final error."""
-        try:
-            value = self._encode_result(name, signature, result)
-            self._journal.check_size(value, f"the result of step {name!r} has")
-        except (WrongType, TooLarge) as error:
-            self._journal.final_error = error
-            raise
-        self._uncommitted.store(name, value, block)
-
-    def sleep(self, name: str, seconds: Duration | datetime) -> Awaitable[None]:
+    def sleep(self, name: str, seconds: Duration | datetime) -> Coroutine[Any, Any, None]:
         """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
 
-        A time in the past is over at once. An `async def` may await the call.
+        A time in the past is over at once. In an `async def`, await the call; other branches go on meanwhile.
         """
         duration = _remaining("the time of a sleep", seconds)
-        if self._begin(name, "sleep") is None:
-            self._wait(Wait(name), duration)
-            self._store(name, "sleep", NONE)
-        return _Over()
+        self._begin(name, "sleep")
+        return self._sleep(name, duration)
+
+    def _sleep(self, name: str, duration: int) -> Coroutine[Any, Any, None]:
+        journal = self._journal
+
+        def block() -> None:
+            self._reach(Wait(name))
+            if name not in journal.steps:
+                self._wait(Wait(name), duration)
+                journal.commit(step_write(journal.data.steps + name, "sleep", NONE))
+
+        if journal.timeline is not None and journal.timeline.is_in_body():
+            from zcluster.jobs.branches.awaiting import SleepCall
+
+            return SleepCall(journal.timeline, name, duration, block).begin()
+        block()
+        return EndedSleep()
 
     def receive(self, name: str, timeout: Duration | datetime | None = None) -> Any:
         """Return the next value of `job.send(name, value)`, or None after `timeout`. Waits as `sleep` does.
 
         The value may have been sent at any earlier time. Unlike other steps, this one may be repeated under its name,
-        and then returns the values in the order of sending.
+        and then returns the values in the order of sending. In an `async def`, the wait holds up all branches.
 
         Raises:
             InvalidInput: a name is received more than once, and at least once inside the function of a step.
@@ -228,21 +224,22 @@ class Run:
         if number == 1:
             value = self._begin(name, "receive")
         else:
-            journal.check_going()
+            self._enter()
             stored = journal.steps.get(messages.step_name(name, number))
             value = None if stored is None else stored.value
         self._check_counted(name, number)
         self._received[name] = number
         journal.has_received = True
+        wait = Wait(name, records.sent_signal(name), call=number - 1)
+        self._reach(wait)
         if value is None:
-            wait = Wait(name, records.sent_signal(name), call=number - 1)
             value = messages.receive(journal, name, number, partial(self._wait, wait, duration))
         return decode_plain(value)
 
     def _check_counted(self, name: str, number: int) -> None:
         """Refuse a repeated `receive` that later runs would count differently, because they skip a step's function."""
         journal = self._journal
-        step = _enclosing_step.get()
+        step = enclosing_step.get()
         outcome = f"received in a step {name}"
         earlier = journal.outcomes.get(outcome)
         if number > 1:
@@ -254,7 +251,7 @@ class Run:
                 f"{name!r} is received inside a step, and so only once; to receive it again, call receive outside steps"
             )
         if step and earlier is None:
-            self._store_outcome(outcome, "enclosure", step.encode())
+            journal.store_outcome(outcome, "enclosure", step.encode())
 
     def options(self, **chosen: Unpack[EnqueueOptions]) -> ChildOptions:
         """Return a view whose `enqueue` gives a child these options, which are those of `Jobs.options`.
@@ -296,6 +293,7 @@ class Run:
         signature = children.result_signature(target)
         stored = self._begin(name, "enqueue")
         if stored is None:
+            journal.flush_history()
             chosen = children.inherit_metadata(chosen, journal.record.metadata)
             stored = children.store(journal, name, children.child_call(target, args, kwargs, chosen))
         queue, child_id = decode_plain(stored)
@@ -325,8 +323,9 @@ class Run:
         except Exception:
             self._used.discard(name)
             raise
-        with self._attempting(name):
+        with self._call_of(name).attempting():
             if stored is None:
+                journal.flush_history()
                 self._commit_transaction(name, transaction)
 
     def _commit_transaction(self, name: str, transaction: Transaction) -> None:
@@ -362,7 +361,8 @@ class Run:
             self._journal.failed_children[name] = (queue, child_id)
             raise
         self._journal.failed_children.pop(name, None)
-        return signature.decode_result(result, in_workflow=True)
+        with reading(self._journal, f"the child {name!r}"):
+            return signature.decode_result(result, in_workflow=True)
 
     def _child_outcome(self, name: str, keys: QueueKeys, child_id: str, timeout: int | None) -> bytes:
         """Return the encoded result of a child, or end the run to wait for it.
@@ -372,27 +372,28 @@ class Run:
             Timeout: The child has not ended in time.
         """
         journal = self._journal
-        journal.check_going()
-        call = self._count_call(name)
-        timed_out, done = f"timeout {call} {name}", f"result {name}"
+        self._enter()
+        call = self._call_of(name)
+        self._reach(Wait(name, call=call.number))
+        timed_out, done = f"timeout {call.number} {name}", f"result {name}"
         if timed_out not in journal.outcomes:
-            self._repeat_failure(name, call)
+            call.repeat_failure()
             if done in journal.outcomes:
                 return journal.outcomes[done].value
             child = children.load(journal, name, keys, child_id)
             if child.state in ENDED:
-                result = self._read_outcome(name, call, keys, child_id, child)
-                self._store_outcome(done, "result", result)
+                result = self._read_outcome(call, keys, child_id, child)
+                journal.store_outcome(done, "result", result)
                 return result
             if timeout is None:
                 children.check_can_run(journal, name, keys, child)
             retried = 0 if child.queued == child.created else child.queued
-            wait = Wait(name, records.child_signal(name), call=call, retried=retried)
+            wait = Wait(name, records.child_signal(name), call=call.number, retried=retried)
             self._wait(wait, timeout, children.look_interval(journal, name, child))
-            self._store_outcome(timed_out, "timeout", NONE)
+            journal.store_outcome(timed_out, "timeout", NONE)
         raise Timeout(f"the child {name!r} has not ended in time; it goes on as job {child_id!r}")
 
-    def _read_outcome(self, name: str, call: int, keys: QueueKeys, child_id: str, child: JobRecord) -> bytes:
+    def _read_outcome(self, call: Call, keys: QueueKeys, child_id: str, child: JobRecord) -> bytes:
         """Return the result of a child that has ended.
 
         Raises:
@@ -403,23 +404,24 @@ class Run:
         if child.state == "done":
             result = child.result or self._journal.get(data.result)
             if result is None:
-                raise children.missing(name, child_id)
+                raise children.missing(call.name, child_id)
             return result
         traceback = (self._journal.get(data.traceback) or b"").decode(errors="replace")
         error = failure(job_info(keys.queue, child_id, child, traceback=traceback))
-        self._store_failure(name, call, error)
+        call.store_failure(error)
         raise error
 
     # -- the bookkeeping of steps -------------------------------------------------------------------------------------
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
-        self._journal.check_going()
+        self._enter()
         if checked_name("the name of a step", name) in self._used and self._uncommitted.allow_repeat(name):
             self._used.discard(name)
         self._check_unused(name)
         stored = self._journal.steps.get(name)
         if stored is not None and stored.kind != kind:
-            raise Conflict(f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name")
+            message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
+            self._journal.halt(Conflict(message))
         self._used.add(name)
         return None if stored is None else stored.value
 
@@ -427,84 +429,51 @@ class Run:
         if checked_name("the name of a step", name) in self._used:
             raise InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
 
-    @contextmanager
-    def _attempting(self, name: str) -> Iterator[None]:
-        """Store the exception of a step, or raise the stored one. The function may then try that step again."""
-        call = self._count_call(name)
-        token = _enclosing_step.set(name)
-        try:
-            self._repeat_failure(name, call)
-            yield
-        except Exception as error:
-            self._used.discard(name)
-            if not isinstance(error, Retry) and self._failure_name(name, call) not in self._journal.outcomes:
-                self._store_failure(name, call, error)
-            raise
-        finally:
-            with suppress(ValueError):  # an abandoned coroutine is closed in another context
-                _enclosing_step.reset(token)
-
-    def _store_failure(self, name: str, call: int, error: Exception) -> None:
-        from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
-
-        size_bytes_max = min(PICKLE_BYTES_MAX, self._journal.value_bytes_max) - records.STEP_HEADER_BYTES
-        self._store_outcome(self._failure_name(name, call), "failure", dump_exception(error, size_bytes_max))
+    def _call_of(self, name: str) -> Call:
+        return Call(self._journal, name, self._count_call(name), self._used)
 
     def _count_call(self, name: str) -> int:
         """Count one more call of this step, or of this child's `result`, and return its number in this run, from 1."""
         self._calls[name] = call = self._calls.get(name, 0) + 1
         return call
 
-    def _failure_name(self, name: str, call: int) -> str:
-        """Return the name of the outcome for this call's failure. It differs after a retry, but not after a wait."""
-        record = self._journal.record  # a retry changes one of these fields
-        deferrals = f"+{record.deferrals}" if record.deferrals else ""
-        return f"failure {record.queued:x} {record.failures}{deferrals} {call} {name}"
-
-    def _repeat_failure(self, name: str, call: int) -> None:
-        """Raise the exception that an earlier run has stored for this call, if there is one since the last retry."""
-        stored = self._journal.outcomes.get(self._failure_name(name, call))
-        if stored is not None:
-            from zcluster.jobs.replay import load_exception
-
-            raise load_exception(stored.value)
-
-    def _store(self, name: str, kind: str, value: bytes, *others: Write) -> bool:
-        """Store a step. Return False if a comparison of the other writes has failed."""
-        return self._journal.commit(step_write(self._journal.data.steps + name, kind, value), *others)
-
-    def _store_outcome(self, name: str, kind: str, value: bytes) -> None:
-        """Store a fact that later runs must see too, other than a finished step, and add it to `journal.outcomes`."""
+    def _enter(self) -> None:
+        """Prepare for a step or a wait. The first one makes the job a workflow."""
         journal = self._journal
-        journal.commit(step_write(journal.data.outcomes + name, kind, value))
-        journal.outcomes[name] = records.StepRecord(records.FORMAT, kind, 0, value)
+        journal.check_going()
+        with self._preparing:
+            if journal.before_wait is None:
+                journal.load()
+                parameters.keep(journal, self._parameter_names)
+                journal.before_wait = self._before_wait
+        if journal.timeline is not None:
+            journal.timeline.enter()
+
+    # -- waits that hold up the whole workflow ------------------------------------------------------------------------
+    def _reach(self, wait: Wait) -> None:
+        """Note that the run has come to a wait, whether or not it is over."""
+        journal, place = self._journal, deadlines.place_of(wait)
+        journal.places.add(place)
+        journal.flush_history()
+        if journal.timeline is not None and journal.timeline.is_in_body():
+            journal.timeline.reach(place)
 
     def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
-        """End the run in order to wait, unless the time of this wait is over.
-
-        Args:
-            interval: if no signal will come, the nanoseconds after which the job is woken to look again.
-        """
-        now = time.time_ns()
-        deadline = NEVER if duration is None else now + duration
-        earlier = self._journal.record.wait
-        if duration is not None and earlier is not None and _is_same_wait(earlier, wait):
-            if earlier.expired and not earlier.deadline:
-                return
-            if (earlier.deadline or earlier.until) not in (0, NEVER):
-                deadline = earlier.deadline or earlier.until
-        if duration == 0:
+        """End the run in order to wait, unless the time of this wait is over. See `deadlines.remaining_wait`."""
+        journal = self._journal
+        remaining = deadlines.remaining_wait(journal, wait, duration, interval)
+        if remaining is None:
             return
-        if interval and now + interval < deadline:
-            wait = msgspec.structs.replace(wait, until=now + interval, deadline=deadline)
-        elif deadline != NEVER:
-            wait = msgspec.structs.replace(wait, until=deadline)
+        timeline = journal.timeline
+        if timeline is not None and wait.signal and timeline.has_timeouts():
+            LOGGER.warning("no timeout of asyncio can end the wait for %r; use that call's own `timeout`", wait.step)
+        if timeline is not None and timeline.is_in_body():
+            timeline.leave(deadlines.place_of(wait))
+        journal.suspend(remaining)
+
+    def _before_wait(self) -> None:
+        deadlines.keep_displaced(self._journal)
         self._uncommitted.note_wait()
-        self._journal.end(Suspend(wait))
-
-
-def _is_same_wait(earlier: Wait, wait: Wait) -> bool:
-    return (earlier.step, earlier.call, earlier.retried) == (wait.step, wait.call, wait.retried)
 
 
 class ChildOptions:

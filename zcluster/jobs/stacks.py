@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     import asyncio
 
 _FRAME: Final = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_CALLERS: Final = tuple(os.path.join("zcluster", "jobs", name) for name in ("execute.py", "hooks.py"))
+_CALLERS: Final = tuple(
+    os.path.join("zcluster", "jobs", name) for name in ("execute.py", "hooks.py", "branches/loop.py")
+)
 """The files that call a job's own code."""
 _BETWEEN: Final = ("/jobs/event_loop.py", "/concurrent/futures/_base.py", "/contextlib.py")
 

@@ -17,7 +17,7 @@ from zcluster.databases import watching
 from zcluster.databases.writes import Block
 from zcluster.databases.writes import Write as SqlWrite
 from zcluster.errors import Conflict
-from zcluster.jobs.journal import LOGGER, Journal, Replaced, Suspend, step_write
+from zcluster.jobs.journal import ENDINGS, LOGGER, Journal, Suspend, step_write
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import NONE
 
@@ -48,7 +48,7 @@ class UncommittedSteps:
         self._repeats: dict[str, int] = {}
         self._lock = threading.Lock()  # steps and commits may come from several threads
 
-    def store(self, name: str, value: bytes, block: Block) -> None:
+    def store(self, name: str, record: Write, block: Block) -> None:
         """Store a step's result, now or after the commit of what it has written in `block`."""
         if block.unwatched:
             LOGGER.warning(
@@ -57,7 +57,6 @@ class UncommittedSteps:
                 name,
                 ", ".join(sorted(block.unwatched)),
             )
-        record = step_write(self._journal.data.steps + name, "step", value)
         with self._lock:
             sql_writes = {write for write in block.writes if not write.is_committed}
             if sql_writes:
@@ -74,7 +73,7 @@ class UncommittedSteps:
             if step.sql_writes or self._steps.get(name) is not step:
                 return
             del self._steps[name]
-        with suppress(Replaced, Suspend):  # the journal raises them again; the library must finish its commit first
+        with suppress(*ENDINGS):  # the journal raises them again; the library must finish its commit first
             self._journal.commit(step.record)
 
     def allow_repeat(self, name: str) -> bool:

@@ -3,7 +3,7 @@
     arguments: [[positional, ...], {keyword: value, ...}]
 
 Unlike a pickle, this format survives changes of the code, and any program can display it. Every value is decoded once
-when it is encoded, and refused if it comes back different.
+when it is encoded. An argument that comes back different is refused.
 """
 
 from __future__ import annotations
@@ -78,9 +78,16 @@ class Converter:
         Raises:
             WrongType: The value cannot be stored. The message calls it `what`.
         """
+        data, change = self.encode_loosely(value, what)
+        if change:
+            raise WrongType(f"{what} would come back different: {change}")
+        return data
+
+    def encode_loosely(self, value: object, what: str) -> tuple[bytes, str]:
+        """Like `encode`, for the result of work that is done. Also return how it would change, or an empty string."""
         try:
             if type(value) in self.exact_types:
-                return _encode(value)
+                return _encode(value), ""
             data = pack(value)
             _check_shape(data)
             change = difference(value, self.decode(data), self._advice)
@@ -94,9 +101,7 @@ class Converter:
             raise WrongType(f"{what} cannot be stored: {error}. {self._advice}") from None
         except Exception as error:  # from the value's own validators, serializers or `__eq__`
             raise WrongType(f"{what} cannot be stored: converting it has raised {error!r}") from error
-        if change:
-            raise WrongType(f"{what} would come back different: {change}")
-        return data
+        return data, change
 
 
 PLAIN: Final = Converter()
@@ -159,6 +164,7 @@ class Signature:
         self._other_positional = self._other_keywords = self.result = PLAIN
         self._valid_shapes: set[tuple[object, ...]] = set()  # the number of positional arguments, and the keywords
         self._exact_shapes: set[tuple[object, ...]] = set()  # the types of all arguments, and the keywords
+        self.positional_names: list[str] = []
         if function is None or self._signature is None:
             return
         self.result = _converter(function, self._signature.return_annotation)
@@ -170,6 +176,7 @@ class Signature:
                 self._other_keywords = converter
             if parameter.kind in (_Parameter.POSITIONAL_ONLY, _Parameter.POSITIONAL_OR_KEYWORD):
                 self._positional.append((repr(name), converter))
+                self.positional_names.append(name)
             if parameter.kind in (_Parameter.KEYWORD_ONLY, _Parameter.POSITIONAL_OR_KEYWORD):
                 self._keywords[name] = converter
 
@@ -221,6 +228,33 @@ class Signature:
                 raise WrongType(f"{self._name}() cannot be called with these arguments: {error}") from None
             if len(self._valid_shapes) < SHAPES_MAX:
                 self._valid_shapes.add(shape)
+
+    def rebind(self, data: bytes, old_names: list[str]) -> bytes:
+        """Return stored arguments such that each goes to the parameter for which it was meant.
+
+        Args:
+            old_names: the positional parameters of the function that has had these arguments.
+        Raises:
+            WrongType: The function does not take them, or it is unclear which parameter has replaced an old one.
+        """
+        positional, keywords = _split(data)
+        names = self.positional_names
+        if names == old_names:
+            return data
+        if len(names) == len(old_names):  # a new name in the place of one that has gone is a renamed parameter
+            pairs = zip(old_names, names, strict=True)
+            old_names = [old if old in self._keywords or new in old_names else new for old, new in pairs]
+        count = len(positional)
+        if names[:count] != old_names[:count] and (names or set(old_names) & self._keywords.keys()):
+            kept = 0
+            while kept < min(len(names), len(old_names)) and names[kept] == old_names[kept]:
+                kept += 1
+            moved = dict(zip(old_names[kept:], positional[kept:], strict=False))
+            if count > len(old_names) or not moved.keys() <= self._keywords.keys():
+                raise WrongType(f"they were meant for {self._name}({', '.join(old_names)})")
+            positional, keywords = positional[:kept], keywords | moved
+        self._check_call(positional, keywords)
+        return _encode((positional, keywords))
 
     def decode_arguments(self, data: bytes, is_replay: Callable[[], bool] = bool) -> tuple[list[Any], dict[str, Any]]:
         """Decode the arguments of a job.

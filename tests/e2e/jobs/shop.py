@@ -127,7 +127,7 @@ def unstorable(place: Path, kind: str):
     note(place, kind)
     if kind == "step":
         zcluster.current_job().step("open", threading.Lock)
-    return bytes(2 << 20) if kind == "large" else (1, 2)
+    return bytes(2 << 20) if kind == "large" else threading.Lock()
 
 
 @zcluster.job

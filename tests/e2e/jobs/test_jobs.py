@@ -126,7 +126,7 @@ def test_any_exception_is_an_ordinary_failure(client: zcluster.Client, caplog, k
     assert caplog.text.encode()  # raises if a handler could not write it
 
 
-@pytest.mark.parametrize(("kind", "error"), [("tuple", "WrongType"), ("large", "TooLarge"), ("step", "WrongType")])
+@pytest.mark.parametrize(("kind", "error"), [("lock", "WrongType"), ("large", "TooLarge"), ("step", "WrongType")])
 def test_a_result_that_cannot_be_stored_is_not_retried(client, tmp_path: Path, kind: str, error: str) -> None:
     info = client.jobs.enqueue(shop.unstorable, tmp_path, kind).wait(WAIT_S)
     assert (info.state, info.error.partition(":")[0], notes(tmp_path)) == ("failed", error, [kind])

@@ -1,0 +1,22 @@
+"""Replaying an async workflow whose branches run side by side.
+
+The *body* of a workflow is its code outside the steps, in all of its tasks. asyncio runs the body deterministically,
+except for the order of *events*: the ends of steps, sleeps and timers. So the body gets one event at a time, and only
+when it has nothing left to do. The order is stored before anything that depends on it, and a replay follows it.
+
+    step ends ----.                    .--> history (stored)
+    sleep ends ---+--> timeline --one--+
+    timer is due -'                    '--> the body runs until all of its tasks wait
+
+Timeouts, semaphores, queues and task groups need no code here. They do the same when they get the same events.
+
+    loop       the event loop, which reports the body's tasks, timers and threads
+    events     an event and its states; `timers` has the body's timers
+    history    the stored order
+    timeline   what the body waits for
+    turns      choosing the next event, suspending the run, and winding it down
+    awaiting   the body's side: awaiting a step, a sleep or a thread
+    shelter    keeping a step alive while a wait unwinds the tasks around it
+
+A workflow that awaits one thing at a time has no order to keep, and stores no history.
+"""

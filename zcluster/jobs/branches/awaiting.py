@@ -1,0 +1,365 @@
+"""The body's side of an event: awaiting a step, a sleep or a call on another thread."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from zcluster.jobs import deadlines, records
+from zcluster.jobs.branches.events import Event, Gate, State
+from zcluster.jobs.branches.shelter import CoroutineProxy, Sheltered
+from zcluster.jobs.branches.timeline import Timeline
+from zcluster.jobs.branches.timers import loop_time
+from zcluster.jobs.branches.turns import FAILURE_PATIENCE_S, uncancelled
+from zcluster.jobs.journal import LOGGER, Suspend, enclosing_step, step_write
+from zcluster.jobs.records import Wait
+from zcluster.jobs.request import CLOCK
+from zcluster.jobs.steps import StepCall
+from zcluster.jobs.values import NONE, decode_plain
+from zcluster.tasks import interrupt
+
+
+# -- steps ------------------------------------------------------------------------------------------------------------
+async def step(call: StepCall) -> Any:
+    """Run or replay the step of an `async def`."""
+    journal = call.journal
+    journal.check_going()
+    timeline = journal.timeline
+    try:
+        if timeline is None or not timeline.is_in_body():
+            return await _unordered_step(call)
+        if timeline.is_alone() and call.event_name not in timeline.history.begun:
+            return await _unordered_step(call)
+        return await _OrderedStep(timeline, call).run()
+    except asyncio.CancelledError:
+        call.free_name()
+        raise
+
+
+def _current_task() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
+    assert task is not None
+    return task
+
+
+async def _call_function(call: StepCall) -> Any:
+    with call.calling():
+        return await Sheltered(call.function(), call.journal, _current_task())
+
+
+def _store_on_a_thread(call: StepCall, result: object) -> asyncio.Future[None]:
+    """Begin to store a result. The step is in flight until then, whatever becomes of its task."""
+
+    def store() -> None:
+        try:
+            call.store(result)
+        finally:
+            call.journal.land(store)
+
+    call.journal.in_flight.add(store)
+    storing = Context().run(asyncio.get_running_loop().run_in_executor, None, store)
+    storing.add_done_callback(lambda done: done.exception())  # its task may be gone
+    return storing
+
+
+def _cut_name(call: StepCall) -> str:
+    """Return the name of the outcome for a cancellation that has no place in the history."""
+    return f"cancelled {call.journal.epoch} {call.number} {call.name}"
+
+
+def _store_cut(call: StepCall, seconds: float) -> None:
+    if not interrupt.requested and _cut_name(call) not in call.journal.outcomes:
+        call.journal.store_outcome(_cut_name(call), "cancellation", records.encode(seconds))
+
+
+@cache
+def _warn_of_lost_order(function: str) -> None:
+    LOGGER.warning(
+        "%s runs steps side by side on another event loop than zcluster's, so the order of their ends is not stored. "
+        "If it depends on that order, make it an `async def`, and install no other loop in its process",
+        function,
+    )
+
+
+async def _unordered_step(call: StepCall) -> Any:
+    """Run a step that is alone, inside another step, or on a loop that has no timeline."""
+    journal, loop = call.journal, asyncio.get_running_loop()
+    if cut := journal.outcomes.get(_cut_name(call)):
+        await asyncio.sleep(2 * decode_plain(cut.value) + FAILURE_PATIENCE_S)
+        journal.end(uncancelled(journal, call.event_name))
+    if call.ended_at() is not None:
+        return call.replay()
+    if journal.in_flight and not enclosing_step.get() and journal.timeline is None:
+        _warn_of_lost_order(journal.record.function)
+    began = loop.time()
+    try:
+        with journal.flying(call):
+            result = await _call_function(call)
+            storing = _store_on_a_thread(call, result)
+        await asyncio.shield(storing)
+    except asyncio.CancelledError:
+        is_by_the_body = journal.timeline is None and journal.ending is None and not enclosing_step.get()
+        if is_by_the_body and _current_task().cancelling():
+            _store_cut(call, loop.time() - began)
+        raise
+    if not enclosing_step.get():
+        journal.check_going()
+    return result
+
+
+class _OrderedStep:
+    """A step whose end, be it a result, an exception or a cancellation, waits for its turn."""
+
+    def __init__(self, timeline: Timeline, call: StepCall) -> None:
+        self._timeline = timeline
+        self._call = call
+        self._event = Event(call.event_name, State.HELD)
+        self._cancellation = asyncio.CancelledError()
+
+    async def run(self) -> Any:
+        timeline, call, event = self._timeline, self._call, self._event
+        entry = timeline.history.by_name.get(event.name)
+        if (entry is not None and entry.is_cancelled) or _cut_name(call) in call.journal.outcomes:
+            event.state = State.CUT
+        timeline.add(event)
+        try:
+            if event.state is State.HELD:
+                ended_at = call.ended_at()
+                if ended_at is not None:
+                    timeline.end(event, ended_at)
+                elif timeline.caught_up.is_set() and not timeline.timers.due and not timeline.is_finishing:
+                    timeline.start(event)
+            if event.state is not State.RUNNING:
+                await self._await_gate()
+            if event.state is State.RUNNING:
+                return await self._execute()
+            return call.replay()
+        finally:
+            timeline.remove(event)
+
+    async def _execute(self) -> Any:
+        timeline, call, event = self._timeline, self._call, self._event
+        began, requests = timeline.loop.time(), _current_task().cancelling()
+        result, failure = None, None
+        with call.journal.flying(call):
+            try:
+                result = await _call_function(call)
+                event.storing = _store_on_a_thread(call, result)
+                event.storing.add_done_callback(lambda _: timeline.wake())
+            except asyncio.CancelledError as error:
+                if timeline.is_closed or _current_task().cancelling() <= requests:
+                    raise
+                event.is_cancelled, self._cancellation = True, error
+                if call.journal.is_draining() or event.name in timeline.inserted:
+                    _store_cut(call, timeline.loop.time() - began)
+            except Exception as error:
+                failure = error
+        if not timeline.is_closed:
+            timeline.end(event, CLOCK.read())
+            await self._await_gate()
+        if failure is not None:
+            raise failure
+        if event.storing is not None:
+            await event.storing
+        return result
+
+    async def _await_gate(self) -> None:
+        self._event.gate = Gate(self._note_cancellation)
+        await self._event.gate
+        self._call.journal.check_going()
+        if self._event.is_cancelled:
+            raise self._cancellation
+
+    def _note_cancellation(self, message: Any) -> bool:
+        event = self._event
+        event.is_cancelled = True
+        if message is not None:
+            self._cancellation = asyncio.CancelledError(message)
+        if event.state is not State.ENDED:
+            self._timeline.end(event, 0)
+        return True
+
+
+# -- sleeps -----------------------------------------------------------------------------------------------------------
+@dataclass
+class SleepCall:
+    """One call of `Run.sleep` in the body.
+
+    Attributes:
+        block: waits as a call without `await` does, and stores the step.
+        has_blocked: the workflow was alone at the call, so the time has already passed.
+    """
+
+    timeline: Timeline
+    name: str
+    duration: int
+    block: Callable[[], None]
+    has_blocked: bool = False
+
+    def begin(self) -> Sleep:
+        """Return the awaitable. A workflow that is alone waits at once, since it may never await the call."""
+        if not self.timeline.has_company():
+            self.block()
+            self.has_blocked = True
+        return Sleep(self)
+
+    async def wait(self) -> None:
+        timeline, journal = self.timeline, self.timeline.journal
+        journal.check_going()
+        event = Event(f"sleep {self.name}", State.SLEEPING, gate=timeline.loop.create_future())
+        is_alone = timeline.is_alone() and event.name not in timeline.history.begun
+        if is_alone or timeline.is_inserted(event.name) or not timeline.is_in_body():
+            if not self.has_blocked:
+                self.block()
+            return
+        stored = journal.steps.get(self.name)
+        if self.has_blocked and (stored is None or event.name in timeline.history.begun):
+            self._serve_again(event, is_first=stored is None)
+        elif stored is None:
+            self._set_deadline(event, Wait(self.name))
+        else:
+            timeline.end(event, stored.at)
+        timeline.add(event)
+        assert event.gate is not None
+        try:
+            await event.gate
+        finally:
+            timeline.remove(event)
+        journal.check_going()
+        if event.is_cancelled:
+            raise asyncio.CancelledError
+        if stored is None and not self.has_blocked:
+            timeline.history.flush()
+            journal.commit(step_write(journal.data.steps + self.name, "sleep", NONE))
+
+    def _set_deadline(self, event: Event, wait: Wait) -> None:
+        journal = self.timeline.journal
+        self.timeline.history.flush()
+        deadline = deadlines.of(journal, wait, self.duration)
+        deadlines.keep(journal, wait, deadline)
+        event.wait = replace(wait, until=deadline)
+        if deadlines.has_expired(journal, wait):
+            deadline = min(deadline, time.time_ns())
+        event.when = loop_time(self.timeline.loop, deadline)
+
+    def _serve_again(self, event: Event, is_first: bool) -> None:
+        """Let a sleep whose time has passed lose against whatever it would have lost against."""
+        if is_first and self.duration and self.timeline.branches:
+            LOGGER.warning(
+                "the sleep %r has held up the branches or timeouts that began after its call; to let it run beside "
+                "them, await it in an `async def` of its own, and pass that to asyncio",
+                self.name,
+            )
+        event.is_served = True
+        self._set_deadline(event, Wait(self.name, call=1))
+
+    def make_up(self, task: asyncio.Task[Any] | None) -> None:
+        """Wait for a sleep that `task` has not awaited, and stop that task."""
+        try:
+            self.block()
+        except Suspend:
+            LOGGER.warning("the sleep %r is not awaited, so the code up to the next step has run early", self.name)
+            if task is not None and task is not asyncio.current_task():
+                task.cancel()
+            raise
+
+
+class Sleep(CoroutineProxy):
+    """The result of `Run.sleep`. If its caller discards it at once, the workflow waits before its next step."""
+
+    def __init__(self, call: SleepCall) -> None:
+        super().__init__(call.wait())
+        self._call = call
+        self._task = asyncio.current_task()
+        self._turn = call.timeline.timers.turn
+        call.timeline.unawaited.add(self._coroutine)
+
+    def __del__(self) -> None:
+        if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
+            return
+        call, timeline = self._call, self._call.timeline
+        if call.has_blocked or timeline.journal.ending is not None:
+            self._coroutine.close()
+        elif timeline.timers.turn == self._turn and asyncio.current_task(timeline.loop) is self._task:
+            self._coroutine.close()
+            timeline.dropped.append(partial(call.make_up, self._task))
+            timeline.wake()
+
+
+# -- threads ----------------------------------------------------------------------------------------------------------
+class _ThreadState(threading.local):
+    call: ThreadCall | None = None
+
+
+_thread: Final = _ThreadState()
+
+
+class ThreadCall:
+    """A call of `run_in_executor` in the body. If it makes a step, its end is an event with the name of that step."""
+
+    def __init__(self, timeline: Timeline) -> None:
+        self._timeline = timeline
+        self._outer: asyncio.Future[Any] = timeline.loop.create_future()
+        self._event_name = ""
+
+    def run(self, function: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+        _thread.call = self
+        try:
+            return function(*args)
+        finally:
+            _thread.call = None
+
+    def before_step(self, call: StepCall) -> None:
+        """Hold a new step back until the replay has shown that this call was not cancelled before it."""
+        self._event_name = self._event_name or f"thread {call.number} {call.name}"
+        timeline = self._timeline
+        if call.ended_at() is None and self._event_name not in timeline.history.by_name:
+            timeline.wake()
+            timeline.caught_up.wait()
+            if self._outer.cancelled():
+                raise asyncio.CancelledError
+
+    def follow(self, inner: asyncio.Future[Any]) -> asyncio.Future[Any]:
+        """Return the future that the body gets in place of the executor's."""
+        self._timeline.threads += 1
+        self._timeline.active_at = self._timeline.loop.time()
+        inner.add_done_callback(self._on_done)
+        self._outer.add_done_callback(lambda _: inner.cancel())
+        return self._outer
+
+    def _on_done(self, inner: asyncio.Future[Any]) -> None:
+        timeline = self._timeline
+        timeline.threads -= 1
+        timeline.wake()
+        if not self._event_name or self._outer.done() or timeline.is_closed:
+            self._pass_on(inner)
+            return
+        gate = timeline.loop.create_future()
+        gate.add_done_callback(lambda _: self._pass_on(inner))
+        event = timeline.events[self._event_name] = Event(self._event_name, State.ENDED, gate=gate)
+        timeline.end(event, CLOCK.read())
+        self._outer.add_done_callback(lambda _: timeline.remove(event))
+
+    def _pass_on(self, inner: asyncio.Future[Any]) -> None:
+        with suppress(asyncio.InvalidStateError):  # the body has cancelled the call
+            if inner.cancelled():
+                self._outer.cancel()
+            elif (error := inner.exception()) is not None:
+                self._outer.set_exception(error)
+            else:
+                self._outer.set_result(inner.result())
+
+
+def before_blocking_step(call: StepCall) -> None:
+    if _thread.call is not None and not enclosing_step.get():
+        _thread.call.before_step(call)

@@ -1,0 +1,121 @@
+"""The order in which the body of a workflow got its events. This is a stored format.
+
+    outcome/history EPOCH N    the Nth Page, from 0. See `Journal.epoch`
+
+Entries collect in memory. They are written before the workflow does anything that outlasts the run, so an entry that a
+crash loses has had no consequence. A step that is stored but has no entry counts as having ended after all entries.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Final
+
+import msgspec
+
+from zcluster.jobs import records
+from zcluster.jobs.journal import Journal
+
+_PAGE_OVERHEAD_BYTES: Final = 16 + records.STEP_HEADER_BYTES
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """The body got an event.
+
+    Attributes:
+        is_cancelled: the step raised CancelledError.
+        timers: the number of timers with this name that fired together; 0 for other events.
+    """
+
+    name: str
+    is_cancelled: bool = False
+    timers: int = 0
+
+
+class Begun(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The body began to wait for an event. This tells a step that was in flight from one that a deploy has added."""
+
+    name: str
+
+
+class Deadline(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A timer was pending when a run was suspended.
+
+    Attributes:
+        place: identifies the point of the suspension.
+        number: counts the pending timers with this name, from 0.
+    """
+
+    name: str
+    place: str
+    number: int
+    at: int
+
+
+Item = Entry | Begun | Deadline
+Page = list[Item]
+_decode_page: Final = msgspec.msgpack.Decoder(Page).decode
+
+
+class History:
+    """The entries of earlier runs and of this one. Any thread may call `flush`.
+
+    Attributes:
+        position: the number of entries that this run has passed.
+        by_name: the entries other than those of timers.
+        deadlines: place -> the name and number of a timer -> its deadline.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._lock = threading.Lock()
+        self._unwritten: list[Item] = []
+        self._entries: list[Entry] = []
+        self._pages = 0
+        self.position = 0
+        self.by_name: dict[str, Entry] = {}
+        self.begun: set[str] = set()
+        self.deadlines: dict[str, dict[tuple[str, int], int]] = {}
+        while page := journal.outcomes.get(self._next_page()):
+            self._pages += 1
+            for item in _decode_page(page.value):
+                self._index(item)
+
+    def _next_page(self) -> str:
+        return f"history {self._journal.epoch} {self._pages}"
+
+    def _index(self, item: Item) -> None:
+        if isinstance(item, Begun):
+            self.begun.add(item.name)
+        elif isinstance(item, Deadline):
+            self.deadlines.setdefault(item.place, {})[item.name, item.number] = item.at
+        else:
+            self._entries.append(item)
+            if not item.timers:
+                self.by_name[item.name] = item
+
+    def upcoming(self) -> Entry | None:
+        """Return the entry to replay next, if there is one."""
+        return self._entries[self.position] if self.position < len(self._entries) else None
+
+    def add(self, item: Item) -> None:
+        with self._lock:
+            self._index(item)
+            self._unwritten.append(item)
+
+    def flush(self) -> None:
+        """Store what has been added. A Begun matters only together with a later entry."""
+        with self._lock:
+            while not all(isinstance(item, Begun) for item in self._unwritten):
+                count = self._count_fitting()
+                self._journal.store_outcome(self._next_page(), "history", records.encode(self._unwritten[:count]))
+                self._pages += 1
+                del self._unwritten[:count]
+
+    def _count_fitting(self) -> int:
+        room_bytes = self._journal.value_bytes_max - _PAGE_OVERHEAD_BYTES
+        for count, item in enumerate(self._unwritten):
+            room_bytes -= len(records.encode(item))
+            if room_bytes < 0:
+                return max(count, 1)
+        return len(self._unwritten)

@@ -1,0 +1,159 @@
+"""The timers of a workflow's body: those of `wait_for`, `timeout`, `wait`, `asyncio.sleep` and the like.
+
+A timer is named after the turn in which it was set, its callback and its delay. Its task is no part of the name,
+because `as_completed` creates its tasks in an arbitrary order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from zcluster.base.types import SECOND
+from zcluster.jobs.branches.history import Deadline, Entry, History
+
+TOGETHER_S: Final = 0.05
+"""Timers with one name fire together if their deadlines are this close."""
+POLLS_MAX: Final = 10
+"""A task whose timers have fired this often, while no step or sleep began or ended, no longer wakes the workflow."""
+_DELAY_MAX_S: Final = 100 * 365 * 86_400.0
+
+
+def package_of(callback: object) -> str:
+    return str(getattr(callback, "__module__", "")).partition(".")[0]
+
+
+def time_of_day(loop: asyncio.AbstractEventLoop, when: float) -> int:
+    return time.time_ns() + round(min(when - loop.time(), _DELAY_MAX_S) * SECOND)
+
+
+def loop_time(loop: asyncio.AbstractEventLoop, at: int) -> float:
+    return (at - time.time_ns()) / SECOND + loop.time()
+
+
+class Timer(asyncio.TimerHandle):
+    """The handle that the body gets. The loop only sees `alarm`, which reports that the timer is due."""
+
+    def __init__(
+        self, timers: Timers, when: float, callback: Callable[..., object], args: tuple[Any, ...], context: Context
+    ) -> None:
+        super().__init__(when, callback, args, timers.loop, context)
+        self._timers = timers
+        self.callback, self.args, self.context = callback, args, context
+        self.task = asyncio.current_task()
+        self.turn = timers.turn
+        self.deadline = when
+        self.delay = 0.0
+        self.polls = 0
+        self.stored_deadline = 0
+        self.alarm: asyncio.Handle | None = None
+
+    @property
+    def name(self) -> str:
+        return f"timer {self.turn} {getattr(self.callback, '__name__', '')} {self.delay:.4f}"
+
+    def cancel(self) -> None:
+        self._timers.remove(self)
+        super().cancel()
+
+    def call(self) -> None:
+        if not self.cancelled():
+            self.callback(*self.args)
+
+
+class Timers:
+    """The pending timers of one body, in the order of their creation.
+
+    Attributes:
+        pending, due: by `id`, because handles compare by their values.
+        turn: the position in the history after the latest event.
+        polls: task -> its timers that have fired since a step or sleep began or ended.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, on_due: Callable[[Timer], None]) -> None:
+        self.loop = loop
+        self.pending: dict[int, Timer] = {}
+        self.due: dict[int, Timer] = {}
+        self.turn = 0
+        self.polls: dict[object, int] = {}
+        self._on_due = on_due
+
+    def add(
+        self, when: float, delay: float, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+    ) -> Timer:
+        timer = Timer(self, when, callback, args, copy_context() if context is None else context)
+        timer.delay = delay
+        timer.polls = self.polls.get(timer.task, 0)
+        self.pending[id(timer)] = timer
+        timer.alarm = self.loop.call_at(when, self._ring, timer)
+        return timer
+
+    def _ring(self, timer: Timer) -> None:
+        self.due[id(timer)] = timer
+        self._on_due(timer)
+
+    def remove(self, timer: Timer) -> None:
+        self.pending.pop(id(timer), None)
+        self.due.pop(id(timer), None)
+        if timer.alarm is not None:
+            timer.alarm.cancel()
+
+    def fire(self, timer: Timer) -> None:
+        self.remove(timer)
+        self.loop.call_soon(timer.call, context=timer.context)
+
+    def next_due(self) -> list[Timer]:
+        """Return the timers that fire next, once all of them are due."""
+        if not self.due:
+            return []
+        first = min(self.due.values(), key=lambda timer: timer.deadline)
+        near = (timer for timer in self.pending.values() if timer.deadline <= first.deadline + TOGETHER_S)
+        group = [timer for timer in near if timer.turn == first.turn and timer.name == first.name]
+        return group if all(id(timer) in self.due for timer in group) else []
+
+    def matching(self, entry: Entry) -> list[Timer]:
+        return [timer for timer in self.pending.values() if timer.name == entry.name][: entry.timers]
+
+    def nearest(self, entry: Entry) -> list[Timer]:
+        """Like `matching`, for a delay that the body computes from the clock, or that a deploy has changed."""
+        kind, _, delay = entry.name.rpartition(" ")
+        similar = [timer for timer in self.pending.values() if timer.name.rpartition(" ")[0] == kind]
+        return sorted(similar, key=lambda timer: abs(timer.delay - float(delay)))[: entry.timers]
+
+    def waking(self) -> list[Timer]:
+        """Return the timers for which a suspended workflow has to wake."""
+        return [timer for timer in self.pending.values() if min(timer.polls, self.polls.get(timer.task, 0)) < POLLS_MAX]
+
+    # -- across a suspension ------------------------------------------------------------------------------------------
+    def _numbered(self) -> Iterator[tuple[Timer, int]]:
+        counts: Counter[str] = Counter()
+        for timer in list(self.pending.values()):
+            yield timer, counts[timer.name]
+            counts[timer.name] += 1
+
+    def save(self, history: History, place: str) -> None:
+        """Add the deadlines that no earlier suspension has stored."""
+        for timer, number in self._numbered():
+            if not timer.stored_deadline:
+                timer.stored_deadline = time_of_day(self.loop, timer.deadline)
+                history.add(Deadline(timer.name, place, number, timer.stored_deadline))
+
+    def restore(self, history: History, place: str, reached: int) -> None:
+        """Give the timers the deadlines that they had at this place. Those up to the time `reached` are due."""
+        deadlines = history.deadlines.pop(place, None)
+        if deadlines is None:
+            return
+        for timer, number in self._numbered():
+            at = deadlines.get((timer.name, number))
+            if at is None or timer.alarm is None:
+                continue
+            timer.stored_deadline = at
+            timer.deadline = loop_time(self.loop, at)
+            timer.alarm.cancel()
+            timer.alarm = self.loop.call_at(timer.deadline, self._ring, timer)
+            if at <= max(reached, time.time_ns()):
+                self.due[id(timer)] = timer
