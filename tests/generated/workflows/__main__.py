@@ -1,0 +1,34 @@
+"""Check many generated workflows: python -m tests.generated.workflows --count 2000."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import sys
+
+from tests.generated.workflows import check, trees
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--count", type=int, default=200, help="the number of workflows")
+    parser.add_argument("--points", type=int, default=3, help="the most points of each at which a run dies")
+    parser.add_argument("--show", action="store_true", help="print each tree, and the log")
+    options = parser.parse_args()
+    if not options.show:
+        logging.disable()
+    wrong = 0
+    for number, seed in enumerate(range(options.first, options.first + options.count), 1):
+        if options.show:
+            print(trees.generate(seed).outline())
+        if fault := next(check.faults(seed, options.points), ""):
+            wrong += 1
+            print(f"seed {seed}: {fault}", flush=True)
+        if number % 100 == 0 or number == options.count:
+            print(f"{wrong} of {number} workflows went wrong", flush=True)
+    return int(wrong > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

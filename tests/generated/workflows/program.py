@@ -1,0 +1,246 @@
+"""The interpreter that runs a tree as a workflow, with the real forms of asyncio.
+
+Whatever the workflow decides, such as the winner of a race, becomes the name of a step. A replay that decides
+otherwise therefore causes an effect that no single run could have had beside the first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import zcluster
+from tests.generated.workflows.trees import Node
+
+
+class Declined(Exception):
+    pass
+
+
+@zcluster.job
+def echo(name: str) -> str:
+    return name
+
+
+def renamed(node: Node, suffix: str) -> Node:
+    return replace(node, name=node.name + suffix, parts=[renamed(part, suffix) for part in node.parts])
+
+
+@dataclass
+class Program:
+    """One run of a tree.
+
+    Attributes:
+        note: takes the kind and the name of a `Note`, for the oracle.
+        version: the deployed code: "first", "extended" with further calls, or "unfit STEP" with another result type.
+        scale: multiplies all times.
+    """
+
+    run: Any
+    note: Callable[[str, str], None]
+    version: str = "first"
+    scale: float = 1.0
+
+    async def main(self, tree: Node) -> Any:
+        result = await self.do(tree)
+        self.note = lambda kind, name: None  # the branches that nobody has awaited are cancelled now
+        return result
+
+    async def do(self, node: Node) -> Any:
+        return await getattr(self, "do_" + node.kind.replace(" ", "_"))(node)
+
+    def seconds(self, node: Node) -> float:
+        return node.seconds * self.scale
+
+    def effect(self, name: str) -> str:
+        self.note("began", name)
+        self.note("ended", name)
+        return name
+
+    def decide(self, node: Node, choice: object) -> str:
+        name = f"{node.name} chose {choice}"
+        self.note("called", name)
+        return self.returned(self.run.step(name, self.effect, name))
+
+    def returned(self, name: str) -> str:
+        self.note("returned", name)
+        return name
+
+    # -- leaves -------------------------------------------------------------------------------------------------------
+    async def work(self, node: Node) -> str:
+        self.note("began", node.name)
+        try:
+            await asyncio.sleep(self.seconds(node))
+        except asyncio.CancelledError:
+            if node.kind == "slow cleanup":
+                await asyncio.sleep(self.seconds(node) / 3)
+            raise
+        self.note("ended", node.name)
+        if node.kind == "failing step":
+            raise Declined(node.name)
+        return node.name
+
+    async def do_step(self, node: Node) -> str:
+        self.note("called", node.name)
+        result = await self.run.step(node.name, self.work, node)
+        if self.version == "extended":
+            await self.run.step(f"audit {node.name}", asyncio.sleep, 0)
+            if node.kind == "slow cleanup":
+                await self.run.sleep(f"rest {node.name}", 10)
+        return self.returned(result)
+
+    do_failing_step = do_slow_cleanup = do_step
+
+    async def do_blocking_step(self, node: Node) -> str:
+        def count() -> int:
+            raise AssertionError("the unfit version is deployed only for stored steps")
+
+        self.note("called", node.name)
+        if self.version == f"unfit {node.name}":
+            return self.run.step(node.name, count)
+        return self.returned(self.run.step(node.name, self.effect, node.name))
+
+    async def do_thread_step(self, node: Node) -> str:
+        await self.do_step(replace(node, name=f"before {node.name}"))  # so that no two threads end at the same time
+        self.note("called", node.name)
+        return self.returned(await asyncio.to_thread(self.run.step, node.name, self.effect, node.name))
+
+    async def do_sleep(self, node: Node) -> None:
+        self.note("timed", node.name)
+        await self.run.sleep(node.name, self.seconds(node))
+        self.note("expired", node.name)
+
+    async def do_blocking_sleep(self, node: Node) -> None:
+        self.note("timed", node.name)
+        self.run.sleep(node.name, self.seconds(node))
+        self.decide(node, "to go on")
+        self.note("expired", node.name)
+
+    async def do_pause(self, node: Node) -> None:
+        self.note("timed", node.name)
+        await asyncio.sleep(self.seconds(node))
+        self.note("expired", node.name)
+
+    async def do_receive(self, node: Node) -> str:
+        return self.decide(node, self.run.receive(node.name, self.seconds(node)))
+
+    async def do_child(self, node: Node) -> str:
+        return self.decide(node, self.run.enqueue(node.name, echo, node.name).result())
+
+    # -- one after another --------------------------------------------------------------------------------------------
+    async def do_sequence(self, node: Node) -> list:
+        return [await self.do(part) for part in node.parts]
+
+    async def do_loop(self, node: Node) -> list:
+        return [await self.do(renamed(node.parts[0], f".{number}")) for number in range(2)]
+
+    async def do_try(self, node: Node) -> Any:
+        try:
+            return await self.do(node.parts[0])
+        except Exception as error:
+            return [self.decide(node, type(error).__name__), await self.do(node.parts[1])]
+
+    async def do_finally(self, node: Node) -> Any:
+        try:
+            return await self.do(node.parts[0])
+        finally:
+            await self.do(node.parts[1])
+
+    async def do_catch_all(self, node: Node) -> Any:
+        try:
+            return await self.do_sequence(node)
+        except BaseException as error:
+            self.decide(node, type(error).__name__)
+            raise
+
+    # -- timeouts -----------------------------------------------------------------------------------------------------
+    async def do_wait_for(self, node: Node) -> list:
+        self.note("timed", node.name)
+        try:
+            if node.kind == "wait_for":
+                result = await asyncio.wait_for(self.do(node.parts[0]), self.seconds(node))
+            else:
+                async with asyncio.timeout(self.seconds(node)):
+                    result = await self.do(node.parts[0])
+        except TimeoutError:
+            self.note("expired", node.name)
+            return [self.decide(node, "the fallback"), await self.do(node.parts[1])]
+        return [self.decide(node, "the result"), result]
+
+    do_timeout = do_wait_for
+
+    # -- branches -----------------------------------------------------------------------------------------------------
+    async def branch(self, node: Node) -> list:
+        try:
+            return [node.name, await self.do(node)]
+        except (Declined, ExceptionGroup):
+            return [node.name, "failed"]
+
+    async def do_gather(self, node: Node) -> list:
+        return await asyncio.gather(*map(self.do, node.parts))
+
+    async def do_group(self, node: Node) -> list:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(self.do(part)) for part in node.parts]
+        return [task.result() for task in tasks]
+
+    async def do_race(self, node: Node) -> str:
+        tasks = [asyncio.create_task(self.branch(part)) for part in node.parts]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+        return self.decide(node, sorted(task.result()[0] for task in done))
+
+    async def do_wait(self, node: Node) -> list:
+        tasks = [asyncio.create_task(self.branch(part)) for part in node.parts]
+        done, _ = await asyncio.wait(tasks, timeout=self.seconds(node))
+        return [self.decide(node, [task in done for task in tasks]), await asyncio.gather(*tasks)]
+
+    async def do_as_completed(self, node: Node) -> list:
+        async def after_a_step(part: Node) -> list:  # asyncio starts these coroutines in an arbitrary order
+            await self.do_step(Node("step", f"start {part.name}", part.seconds / 7))
+            return await self.branch(part)
+
+        results = []
+        for future in asyncio.as_completed([after_a_step(part) for part in node.parts]):
+            results.append(await future)
+            self.decide(node, [name for name, _ in results])
+        return results
+
+    async def do_semaphore(self, node: Node) -> list:
+        semaphore = asyncio.Semaphore(len(node.parts) - 1)
+        order = []
+
+        async def limited(part: Node) -> Any:
+            async with semaphore:
+                result = await self.do(part)
+            order.append(part.name)
+            return result
+
+        results = await asyncio.gather(*map(limited, node.parts), return_exceptions=True)
+        return [self.decide(node, order), [isinstance(result, BaseException) for result in results]]
+
+    async def do_queue(self, node: Node) -> list:
+        queue: asyncio.Queue[Node] = asyncio.Queue()
+        results = []
+
+        async def serve(number: int) -> None:
+            while not queue.empty():
+                part = await queue.get()
+                self.decide(node, f"worker {number} for {part.name}")
+                results.append(await self.branch(part))
+                queue.task_done()
+
+        for part in node.parts:
+            queue.put_nowait(part)
+        workers = [asyncio.create_task(serve(number)) for number in range(2)]
+        try:
+            await queue.join()
+        finally:
+            for worker in workers:
+                worker.cancel()
+        return list(results)

@@ -1,0 +1,422 @@
+"""Single promises of workflows that the generated ones do not cover, on a simulated clock."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import threading
+import uuid
+from collections import Counter
+from collections.abc import Callable
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zcluster
+from tests.generated.workflows.simulation import Life
+from zcluster import current_job
+from zcluster.jobs import event_loop
+
+DAY = 86_400
+effects: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def no_effects() -> None:
+    effects.clear()
+
+
+def job(function: Callable[..., Any]) -> Callable[..., Any]:
+    return zcluster.job(name=f"branches:{uuid.uuid4().hex}")(function)
+
+
+def enqueued(function: Callable[..., Any], *args: Any) -> Life:
+    life = Life()
+    life.enqueue(function, *args)
+    return life
+
+
+async def work(name: str, seconds: float) -> str:
+    effects.append(name)
+    await asyncio.sleep(seconds)
+    return name
+
+
+def step(name: str, seconds: float = 1) -> Any:
+    return current_job().step(name, work, name, seconds)
+
+
+async def nap(name: str, seconds: float) -> None:
+    await current_job().sleep(name, seconds)
+
+
+async def pay(timeout: float = 5) -> str:
+    try:
+        return await asyncio.wait_for(step("card", 100), timeout)
+    except TimeoutError:
+        return await step("invoice")
+
+
+# -- sleeps -----------------------------------------------------------------------------------------------------------
+def test_a_sleep_without_await_ends_the_run_at_its_call() -> None:
+    @job
+    async def flow() -> None:
+        await step("first")
+        current_job().sleep("nap", DAY)
+        effects.append("outside")
+
+    life = enqueued(flow)
+    assert (life.finish(flow), effects) == (None, ["first", "outside"])
+    assert not [key for key in life.data if "/history " in key]
+
+
+def test_a_bare_sleep_loses_against_a_shorter_timeout_or_step() -> None:
+    @job
+    async def flow() -> list:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(current_job().sleep("long", 100), 10)
+        tasks = [asyncio.create_task(current_job().sleep("limit", 100)), asyncio.create_task(step("quick"))]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return [task.done() for task in tasks]
+
+    assert enqueued(flow).finish(flow) == [False, True]
+
+
+def test_bare_sleeps_run_beside_an_earlier_step() -> None:
+    @job
+    async def flow() -> None:
+        await asyncio.gather(step("a", 50), current_job().sleep("b", 100), current_job().sleep("c", 70))
+
+    life = enqueued(flow)
+    assert (life.finish(flow), round(life.seconds)) == (None, 100)
+
+
+def test_a_heartbeat_does_not_keep_a_workflow_awake() -> None:
+    async def beat() -> None:
+        while True:
+            await asyncio.sleep(1)
+
+    @job
+    async def flow() -> None:
+        effects.append("run")
+        heart = asyncio.create_task(beat())
+        await nap("nap", DAY)
+        heart.cancel()
+
+    assert enqueued(flow).finish(flow) is None
+    assert 2 <= len(effects) <= 12
+
+
+# -- steps in flight --------------------------------------------------------------------------------------------------
+def test_a_step_stays_in_the_task_and_context_of_its_branch() -> None:
+    variable: ContextVar[object] = ContextVar("variable")
+
+    async def remember() -> None:
+        variable.set(asyncio.current_task())
+
+    async def branch(name: str) -> bool:
+        await current_job().step(name, remember)
+        return variable.get() is asyncio.current_task()
+
+    @job
+    async def flow() -> list:
+        return await asyncio.gather(branch("a"), branch("b"))
+
+    assert enqueued(flow).finish(flow) == [True, True]
+
+
+def test_a_step_with_inner_steps_outlasts_the_wait_of_another_branch() -> None:
+    async def outer() -> None:
+        await work("outer", 10)
+        await step("inner")
+
+    @job
+    async def flow() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(current_job().step("outer", outer))
+            await step("ask")
+            current_job().receive("answer", DAY)
+
+    assert (enqueued(flow).finish(flow), sorted(effects)) == (None, ["ask", "inner", "outer"])
+
+
+def test_a_wait_lets_the_step_of_another_thread_finish() -> None:
+    began, has_waited = threading.Event(), threading.Event()
+
+    def slow() -> None:
+        began.set()
+        has_waited.wait()
+
+    @job
+    def flow() -> None:
+        threading.Thread(target=current_job().step, args=("slow", slow)).start()
+        began.wait()
+        try:
+            current_job().sleep("nap", DAY)
+        finally:
+            threading.Timer(0.05, has_waited.set).start()
+
+    life = enqueued(flow)
+    life.run_once(flow)
+    assert [key for key in life.data if key.endswith("/step/slow")]
+
+
+def test_a_retry_does_not_repeat_the_step_beside_a_failed_one() -> None:
+    async def fail_once() -> None:
+        await work("flaky", 1)
+        assert effects.count("flaky") > 1
+
+    @job
+    async def flow() -> None:
+        await asyncio.gather(current_job().step("flaky", fail_once), step("mail", 5))
+
+    life = enqueued(flow)
+    assert life.finish(flow).startswith("failed: AssertionError")
+    life.retry()
+    assert (life.finish(flow), effects) == (None, ["flaky", "mail", "flaky"])
+
+
+def test_another_kind_of_loop_repeats_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    class OtherLoop(asyncio.SelectorEventLoop):
+        pass
+
+    async def branch(name: str, seconds: float) -> None:
+        await step(name, seconds)
+        await nap(f"after {name}", 10)
+
+    @job
+    async def flow() -> None:
+        await pay()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(branch("a", 1))
+            group.create_task(branch("b", 5))
+
+    monkeypatch.setattr(asyncio, "new_event_loop", OtherLoop)
+    assert (enqueued(flow).finish(flow), effects) == (None, ["card", "invoice", "a", "b"])
+
+
+# -- timeouts ---------------------------------------------------------------------------------------------------------
+def test_a_step_that_timed_out_can_be_tried_again_under_its_name() -> None:
+    @job
+    async def flow() -> int:
+        for timeout in (1, 2, 20):
+            try:
+                await asyncio.wait_for(step("slow", 10), timeout)
+                break
+            except TimeoutError:
+                await nap(f"after {timeout}", DAY)
+        await nap("end", DAY)
+        return timeout
+
+    assert (enqueued(flow).finish(flow), effects) == (20, ["slow"] * 3)
+
+
+def test_a_timeout_ends_a_stream_of_steps_that_never_wait() -> None:
+    async def spend() -> None:
+        life.seconds += 1
+
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(4.5):
+            for number in range(100):
+                await current_job().step(str(number), spend)
+
+    life = enqueued(flow)
+    assert (life.finish(flow), round(life.seconds)) == ("failed: TimeoutError", 5)
+
+
+def test_a_computed_timeout_is_replayed() -> None:
+    timeouts = itertools.count(5, 1000)
+
+    @job
+    async def flow() -> str:
+        way = await pay(next(timeouts))
+        await nap("nap", DAY)
+        return way
+
+    assert (enqueued(flow).finish(flow), effects) == ("invoice", ["card", "invoice"])
+
+
+def test_equal_timeouts_are_replayed_in_any_order_of_tasks() -> None:
+    async def limited(seconds: int) -> str:
+        try:
+            return await asyncio.wait_for(step(str(seconds), seconds), 4.5)
+        except TimeoutError:
+            return "late"
+
+    @job
+    async def flow() -> list:
+        results = [await future for future in asyncio.as_completed([limited(number) for number in range(1, 9)])]
+        await nap("nap", DAY)
+        return results
+
+    assert (enqueued(flow).finish(flow), len(effects)) == ([*"1234", *["late"] * 4], 8)
+
+
+def test_a_stop_from_outside_is_not_stored_as_a_cancellation() -> None:
+    async def stop_once(main: asyncio.Task) -> str:
+        if "stop" not in effects:
+            asyncio.get_running_loop().call_later(1, event_loop.stop, main)
+        return await work("stop", 5)
+
+    @job
+    async def flow() -> list:
+        try:
+            return await asyncio.gather(step("a", 5), current_job().step("stop", stop_once, asyncio.current_task()))
+        finally:
+            current_job().sleep("nap", 1)
+
+    assert enqueued(flow).finish(flow) == ["a", "stop"]
+
+
+# -- deploys ----------------------------------------------------------------------------------------------------------
+@job
+async def paying() -> str:
+    way = await pay()
+    await nap("nap", DAY)
+    return way
+
+
+def test_a_cancelled_step_that_has_lost_its_timeout_is_refused() -> None:
+    @job
+    async def changed() -> str:
+        return await step("card")
+
+    life = enqueued(paying)
+    life.run_once(paying)
+    assert "has cancelled the step 'card'" in life.finish(changed)
+    assert effects == ["card", "invoice"]
+
+
+def test_a_retry_after_an_unfit_value_stays_on_the_path() -> None:
+    def invoice_number() -> int:
+        return 17
+
+    @job
+    async def changed() -> None:
+        try:
+            current_job().step("invoice", invoice_number)
+        except BaseException:
+            await step("cancel")
+
+    life = enqueued(paying)
+    life.run_once(paying)
+    for _ in range(2):
+        assert "no longer fits the step 'invoice'" in life.finish(changed)
+        life.retry()
+    assert (life.finish(paying), effects) == ("invoice", ["card", "invoice"])
+
+
+def test_a_deploy_may_remove_a_branch() -> None:
+    names = ["a", "bb", "ccc"]
+
+    @job
+    async def flow() -> list:
+        results = await asyncio.gather(*(step(name, len(name)) for name in names))
+        await asyncio.gather(nap("nap", DAY), nap("longer", 2 * DAY))
+        return results
+
+    life = enqueued(flow)
+    life.run_once(flow)
+    names.remove("bb")
+    assert (life.finish(flow), effects) == (["a", "ccc"], ["a", "bb", "ccc"])
+
+
+def test_a_sleep_keeps_its_deadline_behind_an_inserted_wait() -> None:
+    sleeps = {"long": DAY}
+
+    @job
+    def flow() -> None:
+        for name, seconds in sorted(sleeps.items()):
+            current_job().sleep(name, seconds)
+
+    life = enqueued(flow)
+    life.run_once(flow)
+    sleeps["inserted"] = 10
+    assert (life.finish(flow), round(life.seconds)) == (None, DAY + 10)
+
+
+def test_an_argument_stays_with_its_parameter() -> None:
+    @job
+    def first(user, amount):
+        current_job().sleep("nap", DAY)
+
+    def inserted(user, discount=0, amount=0):
+        return [user, amount, discount]
+
+    def swapped(amount, user):
+        return [user, amount, 0]
+
+    def renamed(customer, amount):
+        return [customer, amount, 0]
+
+    @job
+    def unclear(user, discount=0, total=0):
+        return [user, total, discount]
+
+    for mended in (inserted, swapped, renamed):
+        life = enqueued(first, "ada", 5)
+        life.run_once(first)
+        assert "no longer fits the job's arguments" in life.finish(unclear)
+        life.retry()
+        assert life.finish(job(mended)) == ["ada", 5, 0]
+
+
+# -- values -----------------------------------------------------------------------------------------------------------
+def test_results_without_annotations_do_not_fail_their_job() -> None:
+    value = (Counter("aab"), uuid.UUID(int=1))
+
+    @job
+    def flow():
+        result = current_job().step("count", lambda: value)
+        current_job().sleep("nap", DAY)
+        assert (result, type(result[0])) == (value, Counter)
+        return result
+
+    assert enqueued(flow).finish(flow) == [{"a": 2, "b": 1}, str(value[1])]
+
+
+# -- stored workflows -------------------------------------------------------------------------------------------------
+@job
+async def with_history(user: str) -> list:
+    """Its sample was halted and retried once, and sleeps under the timeout."""
+    way = await pay()
+    pair = current_job().step("pair", divmod, 7, 2)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(nap("short", DAY), nap("long", 3 * DAY)), 2 * DAY)
+    return [user, way, pair == (3, 1)]
+
+
+@job
+async def without_history() -> list:
+    """Its sample is from the last release that stored no history, after two runs."""
+
+    async def branch(name: str) -> str:
+        await step(name, len(name))
+        await nap(f"after {name}", DAY)
+        return await step(f"end {name}")
+
+    return await asyncio.gather(branch("a"), branch("bb"))
+
+
+def stored(name: str) -> Life:
+    """Load the keys of a suspended workflow. Do not edit the samples."""
+    life = Life()
+    for key, value in json.loads(Path(__file__).with_name(name).read_text()).items():
+        life.client.kv.put(key, bytes.fromhex(value))
+    return life
+
+
+def test_a_stored_history_is_replayed() -> None:
+    life = stored("format-1-history.json")
+    assert (life.finish(with_history), effects) == (["ada", "invoice", True], [])
+    assert life.seconds == pytest.approx(2 * DAY, abs=30)
+
+
+def test_branches_that_were_suspended_without_a_history_go_on() -> None:
+    life = stored("format-1-branches.json")
+    assert (life.finish(without_history), effects) == (["end a", "end bb"], ["end bb"])
+    assert life.seconds == pytest.approx(2 * DAY, abs=30)
