@@ -22,6 +22,7 @@ import click
 from zcluster.base.problems import text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app, pause
+from zcluster.cli.shared.environments import warn_of_deleted_environment, warn_of_temporary_environment
 from zcluster.status.plain import plain
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
@@ -61,12 +62,14 @@ def status(ctx: click.Context, app: App, watch: bool) -> None:
     if watch and app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with --watch")
     cluster = app.cluster()
+    warn_of_deleted_environment(app, cluster.directory)
     if watch:
         _watch(app, cluster)
         return
     app.notice("   waiting for the nodes to answer …")
     current = cluster.describe()
     app.clear_transient()
+    warn_of_temporary_environment(app, cluster.directory)
     app.outcome = EXIT_CODES[current.state]
     app.emit(plain(current))
     if not app.json:
