@@ -298,7 +298,7 @@ class JobTask:
     def _begins_with_the_store(self, journal: Journal) -> bool:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
-        is_old = time.time_ns() - record.started > FRESH_CLAIM
+        is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 
     def _begin(self, journal: Journal) -> bytes | Outcome:
@@ -313,7 +313,7 @@ class JobTask:
     def _prepare(self, journal: Journal) -> bytes | Outcome:
         """Return the job's arguments if the function may be called now, or else the outcome of the run."""
         spec = self._spec
-        if time.time_ns() - journal.record.started > FRESH_CLAIM:
+        if abs(time.time_ns() - journal.record.started) > FRESH_CLAIM:  # the clock may have been set back
             if self._presence is None:  # without marks, no claim is parked
                 journal.check_claim()
             else:

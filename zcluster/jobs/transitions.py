@@ -299,7 +299,8 @@ def settle(
             others.append(_attempt(keys, job, reason, "", now))
             if new.state == "failed":
                 others.append((data.traceback, None))
-    if new.due != old.due:
+    is_same_wait = old.wait is not None and new.due == old.wait.until  # it was woken, and waits on
+    if new.due != old.due and not is_same_wait:
         new = replace(new, due_set=now if new.due else 0)
     if not policy.rerun and isinstance(outcome, Raised | Suspended | Deferred):
         others.append((data.begun, None))

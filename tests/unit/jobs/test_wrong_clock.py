@@ -6,8 +6,9 @@ import pytest
 
 from tests.unit.jobs.world import DAY, World, function
 from zcluster.base.types import SECOND
+from zcluster.jobs.records import Wait
 from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.transitions import Raised
+from zcluster.jobs.transitions import Raised, Suspended
 
 YEAR = 365 * DAY
 MINUTE = 60 * SECOND
@@ -86,6 +87,21 @@ def test_durations_count_from_the_correction_and_dates_stay(restarts: bool) -> N
     assert (world.running, world.state("done"), world.state("expiring")) == ([], "done", "waiting")
     world.settle(2)
     assert (world.running, "done" in world.jobs, world.state("expiring")) == (["retried"], False, "cancelled")
+
+
+def test_a_timeout_ends_also_if_its_workflow_is_woken_after_the_correction() -> None:
+    world = running_world()
+    jump(world, YEAR)
+    world.enqueue("flow")
+    world.settle()
+    until = world.now + MINUTE
+    world.finish("flow", Suspended(Wait("ask", "first", until)))
+    world.signal("flow", "first")
+    jump(world, -YEAR)
+    world.finish("flow", Suspended(Wait("ask", "second", until)))
+    assert world.running == []
+    world.settle(61)
+    assert world.running == ["flow"]
 
 
 def test_a_rate_goes_on() -> None:
