@@ -23,7 +23,7 @@ from zcluster.errors import (
     UnknownJob,
     WrongType,
 )
-from zcluster.jobs import definition, messages, options, records, room, transitions
+from zcluster.jobs import declarations, definition, messages, options, records, room, transitions
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, attempt_info, failure, job_info
 from zcluster.jobs.journal import LOGGER
@@ -136,21 +136,32 @@ def _by_age(jobs: list[StoredJob], newest: bool) -> list[StoredJob]:
 def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
     """Describe jobs from their records, without reading their data keys.
 
-    Until a job's first run, its record may not know of `hide_arguments`. So the job runners' records are read too.
+    Until a job's first run, its record may not know of `hide_arguments`. So the declarations and the job runners'
+    records are read too.
     """
+    pending = [job for job in jobs if job.record.state == "waiting" or not job.record.attempt]
     runners = {}
-    paused = set()
-    for queue in {job.queue for job in jobs if job.record.state == "waiting" or not job.record.attempt}:
+    hidden_functions: set[str] = set()
+    for queue in {job.queue for job in pending}:
         runners[queue] = yield from live_runners(QueueKeys(queue), directory)
+        hidden_functions.update(*(runner.hidden for runner in runners[queue].values()))
+    homes = {}  # function -> its own queue
+    for function in {job.record.function for job in pending}:
+        declared = yield from declarations.load(function)
+        if declared is not None:
+            homes[function] = declared.queue
+            if declared.hidden:
+                hidden_functions.add(function)
+    paused = set()
+    for queue in {*runners, *homes.values()}:
         if (yield from read(QueueKeys(queue).paused)) is not None:
             paused.add(queue)
-    hidden_functions: set[str] = set()
-    for queue_runners in runners.values():
-        for runner in queue_runners.values():
-            hidden_functions.update(runner.hidden)
     infos = []
     for queue, job_id, _, record in jobs:
-        reason = waiting_for(queue, record, runners.get(queue, {}), queue in paused)
+        deciding_queue = queue
+        if record.adoptable and homes.get(record.function) in paused:
+            deciding_queue = homes[record.function]
+        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused)
         shown_record = record
         if record.function in hidden_functions:
             shown_record = replace(record, hidden=True)

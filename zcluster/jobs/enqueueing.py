@@ -24,10 +24,10 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
-from zcluster.jobs import definition, options, records, room
+from zcluster.jobs import declarations, definition, options, records, room
 from zcluster.jobs.calls import Handle, named_queues
 from zcluster.jobs.definition import Function, JobSpec
-from zcluster.jobs.overview import live_runners, read
+from zcluster.jobs.overview import read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.request import NewJob, Options, Template, template_of
 from zcluster.jobs.transitions import Write, add_write
@@ -44,18 +44,16 @@ class IdTaken(Conflict, RuntimeWarning):
 
 
 def named_template(function: str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
-    """Return the Template for a function's name, with the queue and priority of its definition or a job runner."""
+    """Return the Template for a function's name, with the options of its definition or of its stored declaration."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
-    spec = JobSpec(name)
     if known is not None:
-        spec = definition.required_spec(known)
-    elif not chosen.queue or chosen.priority is None:
-        for queue in (yield from named_queues(chosen.queue or None)):
-            for runner in (yield from live_runners(QueueKeys(queue), "")).values():
-                if name in runner.functions:
-                    spec = JobSpec(name, *runner.functions[name], hide_arguments=name in runner.hidden)
-    return Template(spec, chosen, value_bytes_max)
+        return Template(definition.required_spec(known), chosen, value_bytes_max)
+    queues = []  # those whose job runners are asked
+    if not chosen.queue or chosen.priority is None:
+        queues = yield from named_queues(chosen.queue or None)
+    spec = yield from declarations.find_spec(name, queues)
+    return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None)
 
 
 def template_for(function: Function | str, chosen: Options, value_bytes_max: int) -> Steps[Template]:

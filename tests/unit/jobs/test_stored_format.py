@@ -10,7 +10,7 @@ import pytest
 from tests.unit.jobs.world import KEYS, World, function
 from zcluster.coordination.steps import run
 from zcluster.errors import FormatTooNew, StorageError
-from zcluster.jobs import calls, controls, overview, records
+from zcluster.jobs import calls, controls, declarations, overview, records
 from zcluster.jobs.calls import Handle
 
 
@@ -90,6 +90,18 @@ def test_the_controls_of_format_1_open() -> None:
     assert records.PAUSE.read("", CONTROLS[keys.paused]).since > 0
     figures = records.SUMMARY.read("", CONTROLS[keys.summary]).figures["shop:fail"]
     assert (figures.ended, figures.retried, sum(figures.run_counts)) == ({"failed": 1}, 1, 2)
+
+
+def test_the_declarations_of_format_1_open() -> None:
+    sample = load("format-1-declarations.json")
+    store, keys = SampleStore(sample), records.QueueKeys("default")
+    spec = run(store, declarations.find_spec("shop:send", []))
+    assert (spec.queue, spec.priority, spec.hide_arguments, spec.keep) == ("mail", 7, True, 60 * 10**9)
+    early = records.JOB.read("", sample[keys.jobs + "early"])
+    assert (early.adoptable, early.lacks_priority, early.due_set) == (True, True, early.created)
+    assert run(store, calls.info(Handle("default", "early", ""))).args == []
+    assert records.STORED_SCHEDULE.read("", sample[keys.stored_schedules + "yearly"]).adoptable
+    assert not records.JOB.read("", SAMPLE[keys.jobs + "waiting"]).adoptable, "its queue may have been chosen"
 
 
 def test_a_newer_format_and_a_foreign_value_are_told_apart() -> None:

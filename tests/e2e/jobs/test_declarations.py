@@ -1,0 +1,107 @@
+"""A function's options reach the jobs of programs that know only its name, whether or not its job runner is up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.e2e.cli.commands import z, z_json
+from tests.polling import until
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 60
+MODULE = """
+import time
+import zcluster
+
+__zcluster_queues__ = ["urgent"]
+
+@zcluster.job(queue=QUEUE, priority=7, hide_arguments=True)
+def send(to):
+    return to
+
+@zcluster.job(queue=QUEUE)
+def flow():
+    run = zcluster.current_job()
+    return run.enqueue("child", "postbox:send", run.receive("to")).result()
+
+@zcluster.job(queue=QUEUE, concurrency=1)
+def single():
+    began = time.monotonic()
+    time.sleep(0.05)
+    return [began, time.monotonic()]
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[zcluster.LocalCluster]:
+    with zcluster.LocalCluster(nodes=1, workers=2) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: zcluster.LocalCluster) -> Iterator[zcluster.Client]:
+    with cluster.connect() as client:
+        yield client
+        z("-c", str(cluster.directory), "undeploy", "postbox")
+        client.kv.delete_prefix("zcluster/job")
+
+
+@pytest.fixture
+def deploy(cluster: zcluster.LocalCluster, tmp_path: Path) -> Callable[[str], None]:
+    def deploy(queue: str) -> None:
+        (tmp_path / "postbox.py").write_text(MODULE.replace("QUEUE", repr(queue)))
+        z("-c", str(cluster.directory), "deploy", "postbox", "--directory", str(tmp_path))
+
+    return deploy
+
+
+def test_jobs_from_before_the_first_deploy_are_adopted_unless_their_queue_was_chosen(client, deploy) -> None:
+    jobs = client.jobs
+    chosen = jobs.options(queue="default", priority=9).enqueue("postbox:send", "eve")
+    early = jobs.enqueue("postbox:send", "ada")
+    jobs.schedule("often", "postbox:send", "bob", every=0.2)
+    jobs.pause("mail")
+    deploy("mail")
+    until(lambda: len(jobs.describe("waiting")) == 3)  # the schedule has made a job
+    assert "'mail' is paused" in early.info().waiting_for
+    assert early.info().args == chosen.info().args == []
+    jobs.resume("mail")
+    assert early.result(WAIT_S) == "ada"
+    until(lambda: len(jobs.describe("done")) > 2)
+    assert {info.priority for info in jobs.describe("done")} == {7}
+    assert "no job runner" in chosen.info().waiting_for
+    until(lambda: jobs.queues()[0].undeployed == {"postbox:send": 1})
+
+    jobs.unschedule("often")
+    client.kv.delete_prefix("zcluster/jobs/default/job/")
+    until(lambda: [queue.name for queue in jobs.queues()] == ["mail", "urgent"])
+
+
+def test_declarations_outlast_an_undeploy_and_jobs_follow_a_new_queue(cluster, client, deploy) -> None:
+    deploy("mail")
+    flow = client.jobs.enqueue("postbox:flow")
+    until(lambda: "signal" in flow.info().waiting_for)
+    z("-c", str(cluster.directory), "undeploy", "postbox")
+    typed = client.jobs.get(z_json("-c", str(cluster.directory), "jobs", "enqueue", "postbox:send", "ada")["id"])
+    info = typed.info()
+    assert (info.queue, info.priority, info.args) == ("mail", 7, [])
+    assert client.jobs.schedule("rare", "postbox:send", "bob", cron="@yearly").queue == "mail"
+
+    deploy("letters")
+    flow.send("to", "eve")
+    assert (typed.result(WAIT_S), flow.result(WAIT_S)) == ("ada", "eve")
+    assert client.jobs.run_schedule("rare").result(WAIT_S) == "bob"
+    assert client.jobs.enqueue("postbox:send", "ada").queue == "letters"
+
+
+def test_concurrency_counts_the_runs_in_all_queues(client, deploy) -> None:
+    jobs = [client.jobs.options(queue=queue).enqueue("postbox:single") for queue in (None, "mail", "urgent") * 5]
+    deploy("mail")
+    spans = [job.result(WAIT_S) for job in jobs]
+    assert all(earlier[1] <= later[0] for earlier, later in pairwise(sorted(spans)))
