@@ -71,6 +71,8 @@ def _is_own(name: str) -> bool:
 
 
 def _is_removed(name: str) -> bool:
+    if name.endswith(".__main__"):  # a fork of the supervisor removes its entry point, to run it again
+        return False
     return name in _kept and name not in sys.modules and _importers.get(name, name) not in sys.modules
 
 
