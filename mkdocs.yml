@@ -7,6 +7,7 @@ nav: # in the order of docs/README.md
   - Start here:
       - docs/install.md
       - docs/tutorial.md
+      - docs/from-celery.md
       - docs/troubleshooting.md
       - docs/limits.md
   - Background jobs:
