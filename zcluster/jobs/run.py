@@ -423,6 +423,9 @@ class Run:
             message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
             self._journal.halt(Conflict(message))
         self._used.add(name)
+        timeline = self._journal.timeline
+        if timeline is not None and timeline.is_in_body():
+            timeline.note_call(name)
         return None if stored is None else stored.value
 
     def _check_unused(self, name: str) -> None:
@@ -465,6 +468,8 @@ class Run:
         if remaining is None:
             return
         timeline = journal.timeline
+        if timeline is not None:
+            timeline.refuse_late_wait()
         if timeline is not None and wait.signal and timeline.has_timeouts():
             LOGGER.warning("no timeout of asyncio can end the wait for %r; use that call's own `timeout`", wait.step)
         if timeline is not None and timeline.is_in_body():

@@ -81,7 +81,7 @@ def faults(seed: int, points_max: int = 3) -> Iterator[str]:
     chance = random.Random(seed)
     points = chance.sample(range(1, calm.points + 1), min(points_max, calm.points))
     for number, point in enumerate(points):
-        deploy = ("", "extended", "unfit")[number % 3]
+        deploy = ("", "extended", "unfit")[(seed + number) % 3]
         deaths = frozenset({point, point + chance.randint(1, 30)})
         for fault in _judge(tree, live(tree, seed, deaths, deploy)):
             yield f"with deaths at {sorted(deaths)} and the deploy {deploy!r}, {fault}"

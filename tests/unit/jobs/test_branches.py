@@ -94,6 +94,20 @@ def test_bare_sleeps_run_beside_an_earlier_step() -> None:
     assert (life.finish(flow), round(life.seconds)) == (None, 100)
 
 
+def test_a_branch_that_is_left_over_cannot_suspend_a_finished_job() -> None:
+    async def left_over() -> None:
+        try:
+            await step("slow", 100)
+        finally:
+            current_job().receive("never")
+
+    @job
+    async def flow() -> None:
+        await asyncio.wait([asyncio.create_task(left_over())], timeout=1)
+
+    assert enqueued(flow).run_once(flow).state == "done"
+
+
 def test_a_heartbeat_does_not_keep_a_workflow_awake() -> None:
     async def beat() -> None:
         while True:
@@ -308,6 +322,24 @@ def test_a_retry_after_an_unfit_value_stays_on_the_path() -> None:
         assert "no longer fits the step 'invoice'" in life.finish(changed)
         life.retry()
     assert (life.finish(paying), effects) == ("invoice", ["card", "invoice"])
+
+
+def test_an_inserted_step_does_not_revive_a_timeout_that_was_met() -> None:
+    inserted: list[str] = []
+
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(DAY):
+            await nap("short", 100)
+            for name in inserted:
+                await step(name)
+        await nap("long", 7 * DAY)
+
+    life = enqueued(flow)
+    life.run_once(flow)
+    life.run_once(flow)
+    inserted.append("audit")
+    assert (life.finish(flow), effects) == (None, ["audit"])
 
 
 def test_a_deploy_may_remove_a_branch() -> None:

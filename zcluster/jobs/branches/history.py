@@ -52,7 +52,13 @@ class Deadline(msgspec.Struct, frozen=True, array_like=True, tag=2):
     at: int
 
 
-Item = Entry | Begun | Deadline
+class Reached(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The body called this step or wait. After the last entry, this shows how far a run got within that turn."""
+
+    name: str
+
+
+Item = Entry | Begun | Deadline | Reached
 Page = list[Item]
 _decode_page: Final = msgspec.msgpack.Decoder(Page).decode
 
@@ -62,6 +68,7 @@ class History:
 
     Attributes:
         position: the number of entries that this run has passed.
+        last_call: the latest call of earlier runs after their last entry, until this run has come to it.
         by_name: the entries other than those of timers.
         deadlines: place -> the name and number of a timer -> its deadline.
     """
@@ -72,6 +79,8 @@ class History:
         self._unwritten: list[Item] = []
         self._entries: list[Entry] = []
         self._pages = 0
+        self._needs_write = False
+        self.last_call = ""
         self.position = 0
         self.by_name: dict[str, Entry] = {}
         self.begun: set[str] = set()
@@ -80,6 +89,8 @@ class History:
             self._pages += 1
             for item in _decode_page(page.value):
                 self._index(item)
+                if isinstance(item, Reached):
+                    self.last_call = item.name
 
     def _next_page(self) -> str:
         return f"history {self._journal.epoch} {self._pages}"
@@ -89,7 +100,8 @@ class History:
             self.begun.add(item.name)
         elif isinstance(item, Deadline):
             self.deadlines.setdefault(item.place, {})[item.name, item.number] = item.at
-        else:
+        elif isinstance(item, Entry):
+            self.last_call = ""
             self._entries.append(item)
             if not item.timers:
                 self.by_name[item.name] = item
@@ -98,19 +110,22 @@ class History:
         """Return the entry to replay next, if there is one."""
         return self._entries[self.position] if self.position < len(self._entries) else None
 
-    def add(self, item: Item) -> None:
+    def add(self, item: Item, *, can_wait: bool = False) -> None:
+        """Add an item. One that can wait is stored only together with others."""
         with self._lock:
+            self._needs_write |= not can_wait
             self._index(item)
             self._unwritten.append(item)
 
     def flush(self) -> None:
-        """Store what has been added. A Begun matters only together with a later entry."""
+        """Store what has been added."""
         with self._lock:
-            while not all(isinstance(item, Begun) for item in self._unwritten):
+            while self._needs_write and self._unwritten:
                 count = self._count_fitting()
                 self._journal.store_outcome(self._next_page(), "history", records.encode(self._unwritten[:count]))
                 self._pages += 1
                 del self._unwritten[:count]
+            self._needs_write = False
 
     def _count_fitting(self) -> int:
         room_bytes = self._journal.value_bytes_max - _PAGE_OVERHEAD_BYTES

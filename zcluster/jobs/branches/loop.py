@@ -40,7 +40,8 @@ class JobLoop(asyncio.SelectorEventLoop):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        if timeline := _observer(context):
+        timeline = _current.get() if context is None else context.get(_current)
+        if timeline is not None and not timeline.is_stirred and _observer(context):
             timeline.is_stirred = True
         return super().call_soon(callback, *args, context=context)
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from zcluster.jobs.branches.events import Event, State
-from zcluster.jobs.branches.history import Begun, History
+from zcluster.jobs.branches.history import Begun, History, Reached
 from zcluster.jobs.branches.timers import Timer, Timers, package_of
 from zcluster.jobs.journal import Journal, enclosing_step
 
@@ -35,6 +35,7 @@ class Timeline:
         turns: None while the timeline is passive.
         branches: each unfinished task of the body, other than the main one -> the task that has created it.
         durable_tasks: those that have made a step or a wait. The others may belong to a library, and outlast the run.
+        new_tasks: those that were created in this turn, perhaps in another order than in earlier runs.
         held: the events in the state HELD.
         inserted: the steps that a deploy has added; see `is_inserted`.
         unawaited: the coroutines of steps and sleeps that have been handed out.
@@ -57,6 +58,7 @@ class Timeline:
     is_finishing = False
     is_closed = False
     has_branched = False
+    _was_alone = True
     active_at = 0.0
 
     def __init__(self, journal: Journal, main: asyncio.Task[Any], make_turns: Callable[[Timeline], Turns]) -> None:
@@ -66,6 +68,7 @@ class Timeline:
         self.timers = Timers(self.loop, self._on_timer_due)
         self.branches: dict[asyncio.Task[Any], asyncio.Task[Any] | None] = {}
         self.durable_tasks: set[asyncio.Task[Any] | None] = set()
+        self.new_tasks: set[asyncio.Task[Any]] = set()
         self.events: dict[str, Event] = {}
         self.held: dict[str, Event] = {}
         self.inserted: dict[str, Event] = {}
@@ -93,8 +96,30 @@ class Timeline:
         if self.is_in_body():
             self.durable_tasks.add(asyncio.current_task())
             self.note_activity()
-            while self.dropped:
-                self.dropped.pop(0)()
+            self.wait_for_dropped()
+
+    def wait_for_dropped(self) -> None:
+        while self.dropped:
+            self.dropped.pop(0)()
+
+    def note_call(self, name: str) -> None:
+        """Note how far the body has come, so that a step which a deploy inserts before this call is recognized."""
+        history = self.history
+        if not history.position or history.upcoming() is not None:
+            return
+        is_alone = self.is_alone()
+        if not history.last_call:
+            history.add(Reached(name), can_wait=is_alone and self._was_alone)
+        elif history.last_call == name or is_alone:
+            history.last_call = ""
+        self._was_alone = is_alone
+
+    def begin_turn(self) -> None:
+        """Pass an entry of the history."""
+        self.history.position += 1
+        self.timers.turn = self.history.position
+        self.new_tasks.clear()
+        self._was_alone = False
 
     def note_activity(self) -> None:
         self.timers.polls.clear()
@@ -117,7 +142,9 @@ class Timeline:
     def close(self) -> None:
         """Let everything pass from now on, and store no more history."""
         self.is_closed = True
+        self.timers.on_due = None
         if self.turns is None:
+            self.journal.timeline = None  # a job that is no workflow leaves no cycle for the garbage collector
             return
         self.caught_up.set()
         for timer in list(self.timers.due.values()):
@@ -128,11 +155,13 @@ class Timeline:
     # -- tasks and timers ---------------------------------------------------------------------------------------------
     def add_branch(self, task: asyncio.Task[Any]) -> None:
         self.has_branched = True
+        self.new_tasks.add(task)
         self.branches[task] = asyncio.current_task(self.loop)
         task.add_done_callback(self._on_branch_done)
 
     def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
         del self.branches[task]
+        self.new_tasks.discard(task)
         self.durable_tasks.discard(task)
         if self.journal.ending is not None and not task.cancelled():
             task.exception()  # asyncio would log that nobody has retrieved the ending
@@ -140,7 +169,7 @@ class Timeline:
 
     def _on_timer_due(self, timer: Timer) -> None:
         is_alone = not (self.branches or self.events or self.threads or timer.stored_deadline)
-        if self.turns is None or self.is_closed or (is_alone and len(self.timers.pending) == 1):
+        if self.turns is None or (is_alone and len(self.timers.pending) == 1):
             self.timers.fire(timer)
         else:
             self.wake()
@@ -155,7 +184,11 @@ class Timeline:
 
     def is_inserted(self, event_name: str) -> bool:
         """Return whether an event turns up in the middle of a history that does not know it."""
-        return event_name not in self.history.begun and self.history.upcoming() is not None
+        if event_name in self.history.begun:
+            return False
+        if self.history.upcoming() is not None:
+            return True
+        return bool(self.history.last_call) and asyncio.current_task() not in self.new_tasks
 
     def has_timeouts(self) -> bool:
         """Return whether asyncio itself has a timer for the body, as opposed to a library. Any thread may ask."""
@@ -180,7 +213,7 @@ class Timeline:
         if self.is_inserted(event.name):
             self.inserted[event.name] = event
         elif event.name not in self.history.begun:
-            self.history.add(Begun(event.name))
+            self.history.add(Begun(event.name), can_wait=True)
         self.note_activity()
         self.wake()
 
@@ -227,6 +260,11 @@ class Timeline:
         """Note a point at which an earlier run may have been suspended."""
         wait = self.journal.record.wait
         self.timers.restore(self.history, place, wait.until if wait is not None and wait.expired else 0)
+
+    def refuse_late_wait(self) -> None:
+        """Keep a branch that has outlived the job's function from suspending the job."""
+        if self.is_finishing and (threading.get_ident() != self._thread or asyncio.current_task() in self.branches):
+            raise asyncio.CancelledError
 
     def leave(self, place: str) -> None:
         """Store what the next run needs, before this one is suspended."""

@@ -1,6 +1,6 @@
 """The timers of a workflow's body: those of `wait_for`, `timeout`, `wait`, `asyncio.sleep` and the like.
 
-A timer is named after the turn in which it was set, its callback and its delay. Its task is no part of the name,
+A timer is named after the turn in which it was set, its kind and its delay. Its task is no part of the name,
 because `as_completed` creates its tasks in an arbitrary order.
 """
 
@@ -54,7 +54,9 @@ class Timer(asyncio.TimerHandle):
 
     @property
     def name(self) -> str:
-        return f"timer {self.turn} {getattr(self.callback, '__name__', '')} {self.delay:.4f}"
+        is_sleep = getattr(self.callback, "__module__", "") == "asyncio.futures"
+        kind = "sleep" if is_sleep else package_of(self.callback)  # the callback itself differs between Pythons
+        return f"timer {self.turn} {kind} {self.delay:.4f}"
 
     def cancel(self) -> None:
         self._timers.remove(self)
@@ -70,6 +72,7 @@ class Timers:
 
     Attributes:
         pending, due: by `id`, because handles compare by their values.
+        on_due: decides when a timer that is due fires. Without it, timers fire at once.
         turn: the position in the history after the latest event.
         polls: task -> its timers that have fired since a step or sleep began or ended.
     """
@@ -80,7 +83,7 @@ class Timers:
         self.due: dict[int, Timer] = {}
         self.turn = 0
         self.polls: dict[object, int] = {}
-        self._on_due = on_due
+        self.on_due: Callable[[Timer], None] | None = on_due
 
     def add(
         self, when: float, delay: float, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
@@ -94,7 +97,7 @@ class Timers:
 
     def _ring(self, timer: Timer) -> None:
         self.due[id(timer)] = timer
-        self._on_due(timer)
+        (self.on_due or self.fire)(timer)
 
     def remove(self, timer: Timer) -> None:
         self.pending.pop(id(timer), None)

@@ -112,7 +112,7 @@ class Turns:
         timeline = self._timeline
         if timeline.dropped:
             self.schedule()
-            timeline.dropped.pop(0)()
+            timeline.wait_for_dropped()
         elif self._journal.ending is not None or self._finished is not None:
             self._wind_down()
         elif timeline.inserted:
@@ -130,8 +130,7 @@ class Turns:
 
     # -- delivering ---------------------------------------------------------------------------------------------------
     def _pass_entry(self) -> None:
-        self._history.position += 1
-        self._timers.turn = self._history.position
+        self._timeline.begin_turn()
         self._turn_at = self._loop.time()
         self._is_in_gap = False
 
@@ -265,7 +264,9 @@ class Turns:
         timeline.durable_tasks.discard(timeline.main)
         if self._has_cancelled_main:
             timeline.main.uncancel()
-        if timeline.is_closed or not (timeline.branches or timeline.dropped or self._journal.in_flight):
+        with suppress(*ENDINGS):
+            timeline.wait_for_dropped()
+        if timeline.is_closed or not (timeline.branches or self._journal.in_flight):
             return
         self._steps_until = self._loop.time() + (FAILURE_PATIENCE_S if has_failed else 0)
         self._finished = self._loop.create_future()
