@@ -119,6 +119,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         adoptable: its queue was not chosen, so it follows its function; see `adoption`.
         lacks_priority: its priority was neither chosen nor known, so its job runner fills it in.
         due_set: the time from which `due` was counted; 0 if `due` was given as a date.
+        parameters: the positional parameters of the function that was enqueued, with spaces between; see `parameters`.
     """
 
     format: int
@@ -162,6 +163,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     adoptable: bool = False
     lacks_priority: bool = False
     due_set: int = 0
+    parameters: str = ""
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -186,6 +186,7 @@ class Template:
             hidden=spec.hide_arguments,
             expires=chosen.expires,
             keep_failed=spec.keep_failed,
+            parameters=" ".join(self.signature.positional_names),
             adoptable=not chosen.queue,
             lacks_priority=chosen.priority is None and not is_declared,
         )

@@ -251,7 +251,7 @@ class Signature:
                 kept += 1
             moved = dict(zip(old_names[kept:], positional[kept:], strict=False))
             if count > len(old_names) or not moved.keys() <= self._keywords.keys():
-                raise WrongType(f"they were meant for {self._name}({', '.join(old_names)})")
+                raise WrongType(f"the stored arguments were meant for {self._name}({', '.join(old_names)})")
             positional, keywords = positional[:kept], keywords | moved
         self._check_call(positional, keywords)
         return _encode((positional, keywords))

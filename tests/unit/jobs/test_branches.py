@@ -19,6 +19,7 @@ import zcluster
 from tests.generated.workflows.simulation import Life
 from zcluster import current_job
 from zcluster.jobs import event_loop
+from zcluster.jobs.definition import required_spec
 
 DAY = 86_400
 effects: list[str] = []
@@ -371,7 +372,8 @@ def test_a_sleep_keeps_its_deadline_behind_an_inserted_wait() -> None:
     assert (life.finish(flow), round(life.seconds)) == (None, DAY + 10)
 
 
-def test_an_argument_stays_with_its_parameter() -> None:
+@pytest.mark.parametrize("is_by_name", [False, True])
+def test_an_argument_stays_with_its_parameter(is_by_name: bool) -> None:
     @job
     def first(user, amount):
         current_job().sleep("nap", DAY)
@@ -390,11 +392,24 @@ def test_an_argument_stays_with_its_parameter() -> None:
         return [user, total, discount]
 
     for mended in (inserted, swapped, renamed):
-        life = enqueued(first, "ada", 5)
+        life = enqueued(required_spec(first) if is_by_name else first, "ada", 5)
         life.run_once(first)
         assert "no longer fits the job's arguments" in life.finish(unclear)
         life.retry()
         assert life.finish(job(mended)) == ["ada", 5, 0]
+
+
+def test_a_job_that_has_not_begun_keeps_its_arguments_too() -> None:
+    @job
+    def first(user, amount):
+        return [user, amount]
+
+    @job
+    def inserted(user, discount=0, amount=0):
+        effects.append(f"{discount} {amount}")
+        current_job().sleep("nap", DAY)
+
+    assert (enqueued(first, "ada", 5).finish(inserted), effects) == (None, ["0 5"] * 2)
 
 
 # -- values -----------------------------------------------------------------------------------------------------------
