@@ -27,6 +27,7 @@ PAGES = [
 CLIENT_ATTRIBUTES = (
     "client.actor",
     "client.aio",
+    "client.jobs",
     "client.options",
     "client.services",
     "client.stream",
@@ -76,6 +77,7 @@ SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
 FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
 """Names of Python and systemd."""
+OF_CELERY_AND_RQ = {"AsyncResult", "app.send_task", "get_current_job", "job.get_status", "job.latest_result"}
 FOREIGN_MODULES = ("importlib.", "joblib.", "loop.", "prometheus_client.", "traceback.", "tqdm", "histogram_quantile")
 PATH = re.compile(r"`((?:bin|tests|examples|benchmarks|zcluster)/[\w/.*-]+|[\w/]+/\w+\.py)`")
 
@@ -95,7 +97,7 @@ def test_classes_and_functions_exist(page: Path) -> None:
     """Every class name, `Class.member` and `function(` in backticks occurs in the source."""
     patterns = [r"`([A-Z][a-z]+[A-Z]\w+)[`(]", r"`([A-Z][a-z]\w+\.\w+)[`(]", r"`((?:\w+\.)*\w+)\("]
     named = {name for pattern in patterns for name in re.findall(pattern, prose(page))}
-    ours = [name for name in named - FOREIGN if not name.startswith(FOREIGN_MODULES)]
+    ours = [name for name in named - FOREIGN - OF_CELERY_AND_RQ if not name.startswith(FOREIGN_MODULES)]
     assert [name for name in ours if not WORDS.issuperset(name.split("."))] == []
 
 
