@@ -28,6 +28,7 @@ class GlobalName(NamedTuple):
 
 
 MAIN: Final = "=__main__"
+"""The namespace that was `__main__` when zcluster first looked. `pickling.modules` names any others."""
 UNNAMED: Final = GlobalName("", "")
 """Takes the place of the name for a value that is not a global."""
 
@@ -48,6 +49,7 @@ class Kind(enum.IntEnum):
     INHERITED = 10  # a global that has not changed since the fork
     SETUP = 11  # a part of the program's set-up; see `setup.preparation`
     EAGER = 12  # the globals that tasks may find without naming them, in the order of their definition
+    SCRIPT = 13  # no data; its module is the script's namespace that is to be `__main__`, if that is not MAIN
     LOG_CODE = 32  # the filters and formatters of `logging`; see `setup.logs`
 
 

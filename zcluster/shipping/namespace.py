@@ -34,10 +34,10 @@ from zcluster.release import keeping
 from zcluster.release.starting import installation_of
 from zcluster.shipping import calls, description
 from zcluster.shipping.calls import Outcome
-from zcluster.shipping.definitions import GLOBAL_KINDS, GlobalName, Kind, UnpackedDefinition
+from zcluster.shipping.definitions import GLOBAL_KINDS, MAIN, GlobalName, Kind, UnpackedDefinition
 from zcluster.shipping.globals.binding import Binder
 from zcluster.shipping.pickling import classes, rebuild
-from zcluster.shipping.pickling.modules import forget_received, globals_of, new_module
+from zcluster.shipping.pickling.modules import enter_script, forget_old_scripts, forget_received, globals_of, new_module
 from zcluster.shipping.pickling.pickler import RESULT, Pickler
 from zcluster.shipping.pickling.plain import Evaluated, Keep, plain_pickle
 from zcluster.shipping.setup import environment, logs, own_modules, settings
@@ -83,6 +83,7 @@ class Namespace:
         self._environment: EnvironmentDescription | None = None
         self._environment_key = b""  # empty for the environment in the program's own definition
         self._setup_parts: list[UnpackedDefinition] = []
+        self._script: list[UnpackedDefinition] = []  # empty for MAIN
         self._initialized = False
         self._initializer_failure = b""
         self._tasks_left = self._program.tasks_max
@@ -122,7 +123,17 @@ class Namespace:
         vars(main).update(self._program.main_attributes)
         main.__spec__ = ModuleSpec(self._program.main_spec, None) if self._program.main_spec else None
         main.__getattr__ = self._binder.find_in_main  # type: ignore[method-assign]
-        sys.modules["__main__"] = sys.modules["__mp_main__"] = main
+        enter_script(MAIN, main)
+
+    def _enter_script(self, chosen: list[UnpackedDefinition]) -> None:
+        """Make the script of a context `__main__`, and drop those that the program has left behind."""
+        if chosen or self._script:
+            module = chosen[0].name.module if chosen else MAIN
+            main = enter_script(module)
+            if main is not None:
+                vars(main).setdefault("__getattr__", self._binder.find_in_main)
+            self._binder.forget_modules(forget_old_scripts({module, *(name.module for name in self._binder.current)}))
+        self._script = chosen
 
     # -- the definition cache -----------------------------------------------------------------------------------------
     def learn(self, definition: Definition) -> None:
@@ -201,6 +212,7 @@ class Namespace:
         changed = others[Kind.ENVIRONMENT][0] if Kind.ENVIRONMENT in others else None
         if (changed.key if changed else b"") != self._environment_key:
             self._enter_environment(changed)
+        self._enter_script(others.get(Kind.SCRIPT, []))
         self._apply_setup(others.get(Kind.SETUP, []))
         self._binder.bind_changed()
         for definition in others.get(Kind.EAGER, ()):
@@ -267,7 +279,8 @@ class Namespace:
         data: dict[str, Any] = _get_preparation_data(name)
         data.pop("init_main_from_name", None)
         data.pop("init_main_from_path", None)
-        definitions = [Definition(one.key, one.blob) for one in (*self._binder.current.values(), *self._setup_parts)]
+        needed = (*self._binder.current.values(), *self._setup_parts, *self._script)
+        definitions = [Definition(one.key, one.blob) for one in needed]
         path = Evaluated(getattr, Evaluated(importlib.import_module, "sys"), "path")
         return {
             "zcluster path": Evaluated(list.append, path, str(Path(__file__).parents[2])),
@@ -278,6 +291,7 @@ class Namespace:
     def adopt(self, definitions: Iterable[Definition]) -> None:
         """Take over a runner's globals and set-up, in a process that runs no tasks."""
         self._binder.current, others = _sort_by_kind(map(UnpackedDefinition, definitions))
+        self._enter_script(others.get(Kind.SCRIPT, []))
         self._apply_setup(others.get(Kind.SETUP, []))
 
     # -- modules that were edited on disk -----------------------------------------------------------------------------

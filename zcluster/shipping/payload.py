@@ -70,6 +70,12 @@ def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     return Pickler(VALUE, keep=keep, lenient=lenient).dumps(value)
 
 
+def _has_one_script() -> bool:
+    from zcluster.shipping.pickling.modules import has_one_script  # slow to import
+
+    return has_one_script()
+
+
 def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Buffers]:
     """Return (pickle, None), or (b"", [pickle, buffer, ...]) for a large value.
 
@@ -109,7 +115,8 @@ def dump_parts(
 
     try:
         data = dump_plain(value, keep_inline, "argument" if is_arguments else "result")
-        loadable = (is_arguments or data.find(BY_NAME) < 0) and data.find(_CONNECTION) < 0  # faster than `in`
+        finds_names = data.find(BY_NAME) < 0 or (is_arguments and _has_one_script())  # faster than `in`
+        loadable = finds_names and data.find(_CONNECTION) < 0
     except Exception:
         loadable = False
     if not loadable:  # if the name was merely mentioned in a string, pickling by value does no harm

@@ -44,13 +44,13 @@ from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
 from zcluster.shipping.pickling import rebuild
 from zcluster.shipping.pickling.bytecode import CODES_MAX
 from zcluster.shipping.pickling.futures import Futures, current
-from zcluster.shipping.pickling.modules import forget_old_modules, globals_of, is_importable
+from zcluster.shipping.pickling.modules import current_script, forget_old_modules, globals_of, is_importable, is_script
 from zcluster.shipping.pickling.pickler import ARGUMENT, LOCAL_RESULT, Pickler
 from zcluster.shipping.pickling.placeholders import FORK
 from zcluster.shipping.pickling.plain import Keep, plain_pickle
 from zcluster.shipping.pickling.rebuild import load_definition, own_scattered
 from zcluster.shipping.pickling.value_types import is_frozen
-from zcluster.shipping.selection import Reach, Selection, Selector, mentions
+from zcluster.shipping.selection import Reach, Scripts, Selection, Selector, mentions, within
 from zcluster.shipping.setup import logs
 from zcluster.shipping.setup.environment import Environment
 from zcluster.shipping.setup.preparation import SetupDescriber
@@ -157,6 +157,7 @@ class Program:
         self._log_code: list[Definition] = []  # in every context
         self._log_code_of: Environment | None = None
         self._log_code_reads = False  # the log code refers to globals of the program
+        self._prepared_in: set[str] = set()  # the modules that the initializer and the log code read
         self._first_log_number = 0
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
         self._targets: OrderedDict[int, Target] = OrderedDict()
@@ -384,7 +385,7 @@ class Program:
     # -- the slow path: something is new or has changed ----------------------------------------------------------------
     def _prepare(self, function: Callable[..., Any], options: Options) -> PreparedCall:
         """Update the environment, the set-up and the globals for a call, and cache it for `prepare` if possible."""
-        if forgotten := forget_old_modules():
+        if forgotten := forget_old_modules({current_script()}.union(*(one._prepared_in for one in _programs))):
             for program in _programs:
                 program._forget_modules(forgotten)
         self._variables.scan()
@@ -393,6 +394,7 @@ class Program:
             self._cached.clear()
         if not self._environment.all_unchanged():
             self._environment = Environment()
+            self._cached.clear()
             if self._definition is not None:
                 data = plain_pickle(self._environment.describe(self._overrides))
                 self._changed_environment = self._variables.define(Kind.ENVIRONMENT, UNNAMED, data)
@@ -403,7 +405,7 @@ class Program:
         if self._log_code_of is not self._environment:
             self._define_log_code()
         target = self._find_target(function)
-        selection, big = self._selector.select(target.reads, self._reach(target))
+        selection, big = self._selector.select(target.reads, self._reach(target), self._scripts(target.reads))
         context = self._context(selection, options, target.handles)
         prepared = PreparedCall(target.definition, context)
         if target.detector is not None:
@@ -506,6 +508,11 @@ class Program:
         )
         return max(target.reach, Reach.CODE) if meets_other_code else target.reach
 
+    def _scripts(self, reads: Iterable[GlobalName]) -> Scripts:
+        """Return the scripts of a call that reads these globals."""
+        scripts = [read.module for read in reads if is_script(read.module)] or [current_script()]
+        return tuple(dict.fromkeys([*scripts, *filter(is_script, self._prepared_in)]))
+
     def _context(self, selection: Selection, options: Options, handles: Iterable[Scattered]) -> ResolvedContext:
         """Return the context for a selection, with the scattered values that its variables or `handles` refer to."""
         environment = [] if self._changed_environment is None else [self._changed_environment]
@@ -516,6 +523,8 @@ class Program:
         if context is None:
             own = [v.definition for v in selection.variables.values() if v.definition is not None]
             sent = {h.definition.key: h.definition for v in selection.variables.values() for h in v.handles}
+            if selection.scripts[0] != MAIN:
+                own.append(self._variables.define(Kind.SCRIPT, GlobalName(selection.scripts[0], ""), b""))
             if eager := selection.eager():
                 own.append(self._variables.define(Kind.EAGER, UNNAMED, plain_pickle(eager)))
             context = selection.contexts[options] = self._make_context([*common, *own, *sent.values()], options)
@@ -571,7 +580,10 @@ class Program:
             reach, handles = max(reach, target.reach), target.handles
             self._variables.wanted.update(dict.fromkeys(target.reads))  # `prepare` has compared them
         named = [name for name in self._variables.functions if mentions(data, name.variable.encode())]
-        selection, _ = self._selector.select((*references.reads, *named), reach)
+        scripts = self._scripts([*(target.reads if target else ()), *references.reads])
+        if has_inputs or target is None:
+            scripts = tuple(dict.fromkeys([*scripts, *filter(is_script, self._variables.modules)]))
+        selection, _ = self._selector.select((*references.reads, *within(scripts, named)), reach, scripts)
         return self._context(selection, prepared.context.wire.options, handles)
 
     def _mark_given_objects(self, function: Definition) -> None:
@@ -615,6 +627,7 @@ class Program:
         with recording() as references:
             code = logs.dump_code(lambda one: self._variables.dump_by_value(one, None, False), self._first_log_number)
         self._variables.wanted.update(references.reads)
+        self._prepared_in.update(read.module for read in references.reads)
         self._log_code = [self._variables.define(Kind.LOG_CODE, UNNAMED, plain_pickle(code))] if code else []
         self._log_code_of, self._log_code_reads = self._environment, bool(references.reads)
 
@@ -636,9 +649,11 @@ class Program:
                 f"To let the workers inherit them, pass {FORK} to Executor"
             ) from error
         self._variables.wanted.update(references.reads)
-        for name, value in globals_of(MAIN).copy().items():  # a runner binds these before the initializer changes them
+        self._prepared_in.update(read.module for read in references.reads)
+        script = self._scripts(references.reads)[0]
+        for name, value in globals_of(script).copy().items():  # a runner binds these before the initializer runs
             if name[:2] != "__" and self._variables.exports.name_of(value) is not None:
-                self._variables.wanted[GlobalName(MAIN, name)] = None
+                self._variables.wanted[GlobalName(script, name)] = None
         self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, data)]
         self._initializer_definitions += [handle.definition for handle in references.handles]
 

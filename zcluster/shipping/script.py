@@ -14,9 +14,10 @@ import sysconfig
 import threading
 import time
 import types
+import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zcluster import platform
 from zcluster.transport.liveness import UNDER_UWSGI
@@ -209,12 +210,27 @@ def may_be_edited(file: str) -> bool:
     return os.stat(file).st_ctime >= _started()
 
 
+class _Run(NamedTuple):
+    file: object
+    code: types.CodeType | None
+    script: Script
+
+
+_runs: Final[weakref.WeakKeyDictionary[types.ModuleType, _Run]] = weakref.WeakKeyDictionary()
+
+
 def current() -> Script:
-    """Return the source of the running program, which is read once."""
-    return _read(vars(sys.modules["__main__"]).get("__file__"))
+    """Return the source of `__main__`, which is read once for each run of a script."""
+    main = sys.modules["__main__"]
+    file = vars(main).get("__file__")
+    frame = _top_frame() if file else None
+    code = frame.f_code if frame else None
+    run = _runs.get(main)
+    if run is None or run.file != file or (code is not None and code is not run.code):
+        run = _runs[main] = _Run(file, code, _read(file))
+    return run.script
 
 
-@functools.cache
 def _read(file: Any) -> Script:
     """Parse the script, given `__main__.__file__`. The result is empty if the running source is not available."""
     frame = _top_frame()

@@ -1,6 +1,6 @@
 """Select the globals that go with a call: those that it names, and as many more as its `Reach` requires.
 
-    selection, big = selector.select(reads, Reach.NAMES)
+    selection, big = selector.select(reads, Reach.NAMES, scripts)
 
 `Selector.select` is the only rule, for a function and for its arguments alike. Each submit compares the selected
 globals with what was sent, so the smallest reach that is safe is also the fastest. Big data is selected only once a
@@ -15,17 +15,19 @@ import enum
 import re
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from zcluster.shipping.definitions import MAIN, GlobalName, ResolvedContext
+from zcluster.shipping.definitions import GlobalName, ResolvedContext
 from zcluster.shipping.globals.changes import ChangeDetector, Snapshot
 from zcluster.shipping.globals.variables import Variable, Variables
-from zcluster.shipping.pickling.modules import globals_of, goes_by_value
+from zcluster.shipping.pickling.modules import globals_of, goes_by_value, is_script
 from zcluster.shipping.setup.preparation import SetupDescriber
 from zcluster.tasks.protocol import Definition, Options
 
 NAMED_SELECTIONS_MAX: Final = 256
+Scripts = tuple[str, ...]
+"""The scripts whose globals a call may get. The first is `__main__` in its runner. Most programs have only one."""
 
 
 class Reach(enum.IntEnum):
@@ -48,9 +50,10 @@ class Selection:
         detector: detects a change of any of the variables.
     """
 
-    def __init__(self, variables: dict[GlobalName, Variable], reach: Reach) -> None:
+    def __init__(self, variables: dict[GlobalName, Variable], reach: Reach, scripts: Scripts) -> None:
         self.variables = variables
         self.reach = reach
+        self.scripts = scripts
         self.contexts: dict[Options, ResolvedContext] = {}
         self.common: list[Definition] = []
         self._incomplete: list[bytes] | None = None
@@ -84,7 +87,7 @@ class Selection:
 
     def eager(self) -> list[GlobalName]:
         """Return the globals that tasks may find without naming them, in the order of their definition."""
-        names = [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if (MAIN, name) in self.variables]
+        names = [name for name in _globals_in(self.scripts) if name in self.variables]
         if self.reach is Reach.ALL:
             return names
         return [name for name in names if _extends_a_library(self.variables[name].value)]
@@ -102,10 +105,10 @@ class Selector:
         self._setup = setup
         self._on_replaced = on_replaced
         self._named: OrderedDict[tuple[GlobalName, ...], Selection] = OrderedDict()  # for `Reach.NAMES`, by the reads
-        self._shared: dict[Reach, Selection] = {}  # for each wider reach, one that all functions share
+        self._shared: dict[tuple[Reach, Scripts], Selection] = {}  # for a wider reach; all functions share it
         self._named_are_wanted = False  # `want_named` has run since the last addition to `_named`
 
-    def select(self, reads: tuple[GlobalName, ...], reach: Reach) -> tuple[Selection, list[Snapshot]]:
+    def select(self, reads: tuple[GlobalName, ...], reach: Reach, scripts: Scripts) -> tuple[Selection, list[Snapshot]]:
         """Return the selection for a call that names these globals, and the big data in it that the call reads.
 
         Args:
@@ -116,46 +119,52 @@ class Selector:
         if self._setup.reads:
             reached = self._variables.collect([*reads, *self._setup.reads], True)
         if stays_named:
-            return self._select_named(reads, reached), []
+            return self._select_named(reads, reached, scripts), []
         reflective = self._setup.reflective or any(variable.reflective for variable in reached.values())
-        return self._select_shared(reached, Reach.ALL if reflective else max(reach, Reach.CODE))
+        return self._select_shared(reached, Reach.ALL if reflective else max(reach, Reach.CODE), scripts)
 
-    def _select_named(self, reads: tuple[GlobalName, ...], reached: dict[GlobalName, Variable]) -> Selection:
+    def _select_named(
+        self, reads: tuple[GlobalName, ...], reached: dict[GlobalName, Variable], scripts: Scripts
+    ) -> Selection:
         selection = self._named.get(reads)
-        if selection is None or selection.variables != reached:
+        if selection is None or selection.variables != reached or selection.scripts != scripts:
             self._named_are_wanted = False
-            selection = self._named[reads] = Selection(reached, Reach.NAMES)
+            selection = self._named[reads] = Selection(reached, Reach.NAMES, scripts)
             if len(self._named) > NAMED_SELECTIONS_MAX:
                 self._named.popitem(last=False)
         return selection
 
-    def _select_shared(self, reached: dict[GlobalName, Variable], reach: Reach) -> tuple[Selection, list[Snapshot]]:
+    def _select_shared(
+        self, reached: dict[GlobalName, Variable], reach: Reach, scripts: Scripts
+    ) -> tuple[Selection, list[Snapshot]]:
         """Return the selection that all functions of this reach share, and the big data that this call reads.
 
         The `reached` globals become wanted for good. The selection is replaced if any of its variables has changed.
         """
         table, reflective = self._variables, reach is Reach.ALL
         table.wanted.update(dict.fromkeys(reached))
-        others = [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if name[:2] != "__"] if reflective else []
+        others = [name for name in _globals_in(scripts) if name.variable[:2] != "__"] if reflective else []
+        wanted = [*reached, *within(scripts, table.wanted)]
         if reflective or not table.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
-            reached = table.collect(table.wanted, True)
-        variables = table.collect([*table.functions, *table.wanted, *others], False, reflective)
-        known = self._shared.get(reach)
+            reached = table.collect(wanted, True)
+        variables = table.collect([*within(scripts, table.functions), *wanted, *others], False, reflective)
+        known = self._shared.get((reach, scripts))
         if known is None or known.variables != variables:
-            self._share(Selection(variables, reach))
+            self._share(Selection(variables, reach, scripts))
         elif not known.detector.keys_unchanged():
             self._share(known)
         read = [variables[name] for name in (variables if reflective else reached) if name in variables]
-        return self._shared[reach], [big for variable in read for big in variable.detector.big]
+        return self._shared[reach, scripts], [big for variable in read for big in variable.detector.big]
 
     def _share(self, selection: Selection) -> None:
         """Keep a copy of the selection whose detector also notices new globals and changes of the set-up."""
-        copy = Selection(selection.variables, selection.reach)
+        copy = Selection(selection.variables, selection.reach, selection.scripts)
         copy.contexts, copy.common = selection.contexts, selection.common
         for module in self._variables.modules:
-            copy.detector.add_keys(globals_of(module))
+            if module in selection.scripts or not is_script(module):
+                copy.detector.add_keys(globals_of(module))
         copy.detector.add(self._setup.detector)
-        self._shared[selection.reach] = copy
+        self._shared[selection.reach, selection.scripts] = copy
         self._on_replaced()
 
     def follow_setup(self) -> None:
@@ -193,6 +202,16 @@ class Selector:
     def forget_all(self) -> None:
         self._shared.clear()
         self._named.clear()
+
+
+def _globals_in(scripts: Scripts) -> Iterator[GlobalName]:
+    for module in scripts:
+        yield from (GlobalName(module, name) for name in globals_of(module).copy())
+
+
+def within(scripts: Scripts, names: Iterable[GlobalName]) -> list[GlobalName]:
+    """Leave out the globals of other scripts."""
+    return [name for name in names if name.module in scripts or not is_script(name.module)]
 
 
 def mentions(data: bytes, name: bytes) -> bool:

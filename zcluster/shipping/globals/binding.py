@@ -23,10 +23,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zcluster.shipping.definitions import MAIN, SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
+from zcluster.shipping.definitions import SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
 from zcluster.shipping.globals import merging
 from zcluster.shipping.pickling import rebuild
-from zcluster.shipping.pickling.modules import globals_of, is_importable, refilled
+from zcluster.shipping.pickling.modules import current_script, globals_of, is_importable, refilled
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
@@ -111,7 +111,7 @@ class Binder:
         yield
         self._initialized = True
         assigned = [variable for variable, value in main.copy().items() if before.get(variable, ABSENT) is not value]
-        self._own = {GlobalName(MAIN, variable) for variable in assigned} - (self._bound.keys() - bound)
+        self._own = {GlobalName(current_script(), variable) for variable in assigned} - (self._bound.keys() - bound)
 
     def find_in_main(self, variable: str) -> Any:
         """Serve as `__main__.__getattr__`: bind a global that no task has needed yet.
@@ -119,7 +119,7 @@ class Binder:
         Raises:
             AttributeError: The program has sent no such global.
         """
-        name = GlobalName(MAIN, variable)
+        name = GlobalName(current_script(), variable)
         if name in self.current and name not in self._bound:
             self.need((name,))
             if variable in vars(sys.modules["__main__"]):
@@ -132,6 +132,11 @@ class Binder:
 
     def forget_scattered(self, key: bytes) -> None:
         self._scattered.pop(key, None)
+
+    def forget_modules(self, gone: set[str]) -> None:
+        for table in (self._bound, self._functions, self._merge_bases, self._tokens):
+            for name in [name for name in table if name.module in gone]:
+                del table[name]
 
     def reset(self) -> None:
         """Forget everything that was bound, because the modules that held it are being replaced."""

@@ -11,10 +11,10 @@ import re
 import types
 from typing import Any, Final
 
-from zcluster.shipping.definitions import MAIN, GlobalName
+from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.pickling.bytecode import analyze
-from zcluster.shipping.pickling.modules import globals_of, module_name
+from zcluster.shipping.pickling.modules import is_script, module_name
 from zcluster.shipping.pickling.pickler import Pickler
 
 _HARMLESS_NAMES: Final = """
@@ -35,7 +35,7 @@ def is_reflective(pickler: Pickler) -> bool:
     """Return whether the functions that were pickled may look up globals of the script without naming them."""
     for function in pickler.functions:
         code = analyze(function.__code__)
-        if module_name(function.__globals__) == MAIN and (
+        if is_script(module_name(function.__globals__)) and (
             not _FINDS_GLOBALS.isdisjoint([*code.loads, *code.imports])
             or not _FINDS_GLOBALS_AS_ATTRIBUTE.isdisjoint(code.names)
             or ("modules" in code.names and "sys" in code.names)
@@ -48,9 +48,13 @@ def is_reflective(pickler: Pickler) -> bool:
 
 def names_in_strings(pickler: Pickler) -> list[GlobalName]:
     """Return the globals that the functions name in strings, as in `eval("table")`."""
-    texts = [text for function in pickler.functions for text in analyze(function.__code__).strings]
-    main = globals_of(MAIN)
-    return [GlobalName(MAIN, word) for word in dict.fromkeys(re.findall(r"\w+", " ".join(texts))) if word in main]
+    names: list[GlobalName] = []
+    for function in pickler.functions:
+        module = module_name(function.__globals__)
+        if is_script(module):
+            words = re.findall(r"\w+", " ".join(analyze(function.__code__).strings))
+            names += [GlobalName(module, word) for word in words if word in function.__globals__]
+    return names
 
 
 def track_code(detector: ChangeDetector, pickler: Pickler) -> tuple[list[Any], bool]:

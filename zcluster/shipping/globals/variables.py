@@ -55,10 +55,12 @@ from zcluster.shipping.globals.references import Scattered, being_recorded, reco
 from zcluster.shipping.pickling import arrays, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.modules import (
+    current_script,
     exported_method,
     globals_of,
     goes_by_value,
     is_importable,
+    is_script,
     module_name,
     registered_modules,
 )
@@ -174,9 +176,9 @@ class Variables:
         self._compared.clear()
         if rebuild.receiver is not None:  # a task that submits tasks passes on the globals of its own program
             rebuild.receiver.need_all()
-        for module in registered_modules():
+        for module in (current_script(), *registered_modules()):
             self.modules.setdefault(module, {})
-        self.others = [module[1:].encode() for module in self.modules if module != MAIN]
+        self.others = [module[1:].encode() for module in self.modules if not is_script(module)]
         for module, seen in self.modules.items():
             namespace = globals_of(module)
             for name, value in namespace.copy().items():
@@ -585,6 +587,7 @@ class Variables:
         """Drop these modules, and every variable that reads one of their globals."""
         self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
         self.names = {key: name for key, name in self.names.items() if name.module not in gone}
+        self._moderate.clear()
         for names in (self.functions, self.wanted):
             for name in [name for name in names if name.module in gone]:
                 del names[name]
@@ -652,7 +655,7 @@ def _is_unseeded(name: GlobalName, value: Any) -> bool:
     kind = type(value)
     if kind.__module__.partition(".")[0] not in ("random", "numpy"):
         return False
-    unseeded = name.module == MAIN and name.variable in script.current().unseeded
+    unseeded = is_script(name.module) and name.variable in script.current().unseeded
     return kind.__name__ == "SystemRandom" or (unseeded and kind.__name__ in script.GENERATORS)
 
 

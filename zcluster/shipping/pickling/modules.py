@@ -7,6 +7,9 @@ registered with `cloudpickle.register_pickle_by_value`. Their names begin with "
     =__main__          the script
     =plugin            sent by value, and entered into the receiver's `sys.modules`
     =name#PID.N        globals that belong to no module in `sys.modules`, as those of `exec`
+    =__main__#PID.N    a further script: Streamlit, `runpy` and `%run` make a new `__main__` for each run
+
+A namespace keeps its name whichever module is `__main__` later, since another thread may replace that at any moment.
 """
 
 from __future__ import annotations
@@ -26,11 +29,13 @@ from zcluster.shipping.pickling import cloudpickle_internals
 
 MAIN_MODULES: Final = ("__main__", "__mp_main__")
 BOUND_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
-_received_namespaces: dict[str, dict[str, Any]] = {}
-"""Globals that belong to no module in `sys.modules`, and that came from other processes, by name."""
+_modules: dict[str, types.ModuleType] = {}
+"""The module of MAIN, and the anonymous modules that came from other processes, by name."""
 _own_namespaces: dict[str, dict[str, Any]] = {}
-"""The same for those that this process has created."""
+"""The globals of the anonymous modules that this process has created, by name."""
 OWN_MADE_MAX: Final = 64
+SCRIPTS_MAX: Final = 8
+"""Fewer scripts are remembered, because each may hold much data."""
 _numbers = itertools.count(1)
 _MADE_HERE: Final = "__zcluster_made__"
 _CARRIED: Final = "__zcluster_carried__"
@@ -53,25 +58,62 @@ def is_library(name: str) -> bool:
     return package not in sys.stdlib_module_names and not is_tool and not goes_by_value(name)
 
 
+def is_script(module: str) -> bool:
+    """Return whether a result of `module_name` stands for a script, a notebook or one run of a page."""
+    return module.partition("#")[0] == MAIN
+
+
 def module_name(namespace: dict[str, Any]) -> str:
     """Return the name under which other processes know the module that has these globals."""
-    if namespace is vars(sys.modules["__main__"]):
+    if namespace is globals_of(MAIN):
         return MAIN
     name = str(namespace.get("__name__"))
-    module = sys.modules.get(name)
-    if module is not None and getattr(module, "__dict__", None) is namespace:
+    if name in MAIN_MODULES or namespace is vars(sys.modules["__main__"]):
+        name = "__main__"
+    elif getattr(sys.modules.get(name), "__dict__", None) is namespace:
         return f"={name}" if goes_by_value(name) else name
-    for known, globals_ in itertools.chain(reversed(_own_namespaces.items()), _received_namespaces.items()):
-        if globals_ is namespace:
+    for known, own in reversed(_own_namespaces.copy().items()):
+        if own is namespace:
+            return known
+    for known, received in _modules.copy().items():
+        if vars(received) is namespace:
             return known
     made = f"={name}#{os.getpid()}.{next(_numbers)}"
     _own_namespaces[made] = namespace
     return made
 
 
+def current_script() -> str:
+    """Return the name of the namespace that is `__main__` at this moment."""
+    return module_name(vars(sys.modules["__main__"]))
+
+
+def has_one_script() -> bool:
+    """Return whether `__main__` in a standard pickle can only mean MAIN."""
+    return current_script() == MAIN and not any(map(is_script, _own_namespaces.copy()))
+
+
+def enter_script(module: str, new: types.ModuleType | None = None) -> types.ModuleType | None:
+    """In a runner, make a script's module `__main__`, and return it. Return None for one that a fork has inherited."""
+    if new is not None:
+        _modules[module] = new
+    globals_of(module)
+    if module in _modules:
+        sys.modules["__main__"] = sys.modules["__mp_main__"] = _modules[module]
+    return _modules.get(module)
+
+
+def forget_old_scripts(needed: set[str]) -> set[str]:
+    """In a runner, forget the oldest scripts that are not needed if there are too many, and return their names."""
+    forgotten = set([name for name in _modules if is_script(name)][:-SCRIPTS_MAX]) - needed - {MAIN}
+    for name in forgotten:
+        del _modules[name]
+    return forgotten
+
+
 def is_made_by_task(module: str) -> bool:
     """In a runner, return whether this is an anonymous module that the program need not know."""
-    return f"#{os.getpid()}." in module or _CARRIED in _received_namespaces.get(module, ())
+    return f"#{os.getpid()}." in module or _CARRIED in getattr(_modules.get(module), "__dict__", ())
 
 
 def add_carried_globals(namespace: dict[str, Any], carried: dict[str, Any]) -> None:
@@ -80,18 +122,19 @@ def add_carried_globals(namespace: dict[str, Any], carried: dict[str, Any]) -> N
         namespace.setdefault(name, value)
 
 
-def forget_old_modules() -> set[str]:
-    """Forget the oldest anonymous modules if there are too many, and return their names.
+def forget_old_modules(needed: set[str]) -> set[str]:
+    """Forget the oldest anonymous modules that are not needed if there are too many, and return their names.
 
     A program that makes functions with `exec` may make a module for each. A function of a forgotten module gets a new
     one when it is pickled again.
     """
-    if len(_own_namespaces) <= OWN_MADE_MAX:
-        return set()
-    forgotten = list(_own_namespaces)[: -OWN_MADE_MAX // 2]
+    names = [name for name in _own_namespaces.copy() if name not in needed]
+    forgotten = set(list(filter(is_script, names))[:-SCRIPTS_MAX])
+    if len(names) > OWN_MADE_MAX:
+        forgotten.update(names[: -OWN_MADE_MAX // 2])
     for name in forgotten:
         del _own_namespaces[name]
-    return set(forgotten)
+    return forgotten
 
 
 def globals_of(module: str) -> dict[str, Any]:
@@ -100,25 +143,27 @@ def globals_of(module: str) -> dict[str, Any]:
     Raises:
         ImportError: The module is not sent by value, and cannot be imported.
     """
+    if module in _modules:
+        return vars(_modules[module])
     if module == MAIN:
-        return vars(sys.modules["__main__"])
+        return vars(_modules.setdefault(MAIN, sys.modules["__main__"]))
     if not module.startswith("="):
         return vars(importlib.import_module(module))
-    namespace = _own_namespaces.get(module, _received_namespaces.get(module))
+    namespace = _own_namespaces.get(module)
     if namespace is None:
         name, _, anonymous = module[1:].partition("#")
         if not anonymous and name in sys.modules:
             return vars(sys.modules[name])
         made = new_module(name)
         if anonymous:
-            namespace = _received_namespaces[module] = vars(made)
+            _modules[module] = made
         else:
             sys.modules[name] = made
             vars(made)[_MADE_HERE] = True
             parent, _, last = name.rpartition(".")
             if parent in sys.modules:
                 setattr(sys.modules[parent], last, made)
-            namespace = vars(made)
+        namespace = vars(made)
     return namespace
 
 
@@ -132,7 +177,7 @@ def forget_received() -> None:
     """Forget all modules and classes that arrived by value, so that they are rebuilt when they arrive again."""
     for name in [name for name, module in sys.modules.items() if vars(module).get(_MADE_HERE)]:
         del sys.modules[name]
-    _received_namespaces.clear()
+    _modules.clear()
     cloudpickle_internals.forget_numbers()
 
 
@@ -155,7 +200,7 @@ def is_importable(value: Any) -> bool:
     module, path = getattr(value, "__module__", None), getattr(value, "__qualname__", "<locals>")
     if not isinstance(module, str) or "<locals>" in path or goes_by_value(module):
         return False
-    if type(value) is types.FunctionType and value.__globals__ is vars(sys.modules["__main__"]):
+    if type(value) is types.FunctionType and value.__globals__.get("__name__") in MAIN_MODULES:
         return False  # a wrapper with which the script has replaced a module's function
     try:
         return attribute(sys.modules[module], path) is value

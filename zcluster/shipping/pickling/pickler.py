@@ -28,18 +28,20 @@ from contextlib import nullcontext, suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.release.moved import keep_pickled_names
-from zcluster.shipping.definitions import MAIN, UNNAMED, GlobalName
+from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.futures import is_future, reduce_future
 from zcluster.shipping.pickling.modules import (
     MAIN_MODULES,
     attribute,
+    current_script,
     exported_method,
     globals_of,
     goes_by_value,
     is_importable,
     is_made_by_task,
+    is_script,
     module_name,
     original_name,
     replaced,
@@ -443,9 +445,9 @@ class Pickler(pickle.Pickler):
     def _module(self, module: types.ModuleType) -> Any:
         """Reduce a module that is sent by value to a look-up. The receiver then needs all of its globals."""
         name = module_name(vars(module))
-        if "#" in name:
-            return NotImplemented
-        if name != MAIN:
+        if not is_script(name):
+            if "#" in name:
+                return NotImplemented
             self.reads.update(
                 (GlobalName(name, variable), None) for variable in vars(module) if variable not in _MADE_BY_IMPORT
             )
@@ -571,7 +573,8 @@ class Pickler(pickle.Pickler):
         if cls.__module__ not in MAIN_MODULES:
             return None
         names = classes.names_in_annotations(annotations.values())
-        reads = tuple(GlobalName(MAIN, name) for name in names if name in globals_of(MAIN))
+        module = self._names[id(cls)].module if id(cls) in self._names else current_script()
+        reads = tuple(GlobalName(module, name) for name in names if name in globals_of(module))
         self.reads.update(dict.fromkeys(reads))
         return tuple(map(tuple, reads)) or None
 

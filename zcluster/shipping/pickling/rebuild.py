@@ -22,9 +22,9 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from zcluster.release.moved import keep_pickled_names
-from zcluster.shipping.definitions import MAIN, GlobalName, UnpackedDefinition
+from zcluster.shipping.definitions import GlobalName, UnpackedDefinition
 from zcluster.shipping.pickling import classes, cloudpickle_internals
-from zcluster.shipping.pickling.modules import add_carried_globals, attribute, globals_of, originals
+from zcluster.shipping.pickling.modules import add_carried_globals, attribute, globals_of, is_script, originals
 from zcluster.shipping.pickling.plain import BoundedFile
 from zcluster.shipping.pickling.value_types import CONTAINERS, PLAIN
 from zcluster.tasks.protocol import Definition
@@ -129,7 +129,7 @@ def find_module(module: str) -> types.ModuleType:
     namespace = globals_of(module)
     if receiver is not None:
         receiver.need_module(module)
-    return sys.modules["__main__" if module == MAIN else namespace["__name__"]]
+    return sys.modules["__main__" if is_script(module) else namespace["__name__"]]
 
 
 own_scattered: Final[weakref.WeakValueDictionary[bytes, Any]] = weakref.WeakValueDictionary()
