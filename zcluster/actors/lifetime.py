@@ -180,6 +180,7 @@ def _make_recipe(actor_id: str, cls: type, entry: Entry, options: Options, clien
     """Pickle the task of the actor's process. Waits for the futures among the arguments."""
     program, args, kwargs = entry.program, entry.args, entry.kwargs
     for_worker = tuple((name, value) for name, value in options.extra if name == GRACE)
+    program.read_again()  # the arguments of later calls may reach any module
     prepared = program.prepare(entry.function, Options(output=options.output, extra=for_worker))
     futures: Futures = {}
     try:

@@ -208,7 +208,7 @@ class Namespace:
         self._functions.clear()
         self._context_key = b""
         self._binder.current, others = _sort_by_kind(self._definitions[key] for key in context.needs)
-        self._binder.has_initializer = self._setup.states.keep_ours = Kind.INITIALIZER in others
+        self._binder.has_initializer = self._setup.keep_ours = Kind.INITIALIZER in others
         changed = others[Kind.ENVIRONMENT][0] if Kind.ENVIRONMENT in others else None
         if (changed.key if changed else b"") != self._environment_key:
             self._enter_environment(changed)
@@ -245,7 +245,7 @@ class Namespace:
         if unsent and pools != self._setup.pools and self._inheritance is None:
             self._reimport()  # only tasks have imported these files; the processes of a new pool would read them again
             self._setup.read(parts)
-            self._setup.states.keep_ours = self._binder.has_initializer
+            self._setup.keep_ours = self._binder.has_initializer
         self._setup.apply(edited)
 
     def _settle_setup(self) -> None:

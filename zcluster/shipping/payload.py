@@ -116,7 +116,7 @@ def dump_parts(
     try:
         data = dump_plain(value, keep_inline, "argument" if is_arguments else "result")
         finds_names = data.find(BY_NAME) < 0 or (is_arguments and _has_one_script())  # faster than `in`
-        loadable = finds_names and data.find(_CONNECTION) < 0
+        loadable = finds_names and data.find(_CONNECTION) < 0 and data.find(b"<run_path>") < 0
     except Exception:
         loadable = False
     if not loadable:  # if the name was merely mentioned in a string, pickling by value does no harm

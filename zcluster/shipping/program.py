@@ -19,6 +19,7 @@ Threads: any thread may submit. `_lock` guards the tables of all programs; the f
 from __future__ import annotations
 
 import os
+import pickle
 import threading
 import time
 import types
@@ -38,11 +39,12 @@ from zcluster.shipping import calls, description, inputs, payload
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind, PreparedCall, ResolvedContext, pack
 from zcluster.shipping.globals.changes import ChangeDetector, Snapshot, all_unchanged
-from zcluster.shipping.globals.reach import is_harmless_import, is_reflective, names_in_strings, track_code
+from zcluster.shipping.globals.reach import is_harmless_import, is_reflective, names_in_strings, track_code, track_names
 from zcluster.shipping.globals.references import References, Scattered, recording
-from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
+from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variable, Variables
 from zcluster.shipping.pickling import rebuild
 from zcluster.shipping.pickling.bytecode import CODES_MAX
+from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.futures import Futures, current
 from zcluster.shipping.pickling.modules import current_script, forget_old_modules, globals_of, is_importable, is_script
 from zcluster.shipping.pickling.pickler import ARGUMENT, LOCAL_RESULT, Pickler
@@ -53,7 +55,9 @@ from zcluster.shipping.pickling.value_types import is_frozen
 from zcluster.shipping.selection import Reach, Scripts, Selection, Selector, mentions, within
 from zcluster.shipping.setup import logs
 from zcluster.shipping.setup.environment import Environment
-from zcluster.shipping.setup.preparation import SetupDescriber
+from zcluster.shipping.setup.module_reach import EVERY
+from zcluster.shipping.setup.own_modules import is_own_function
+from zcluster.shipping.setup.preparation import SetupDescriber, key_of
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
 from zcluster.transport import liveness
@@ -70,6 +74,10 @@ NAME_ATTRIBUTE: Final = "__zcluster_name__"
 
 _BY_VALUE: Final = rebuild.make_function.__module__.encode()  # the module's name as pickles spell it
 """Occurs in every pickle that contains code, or refers to a global or to a scattered value."""
+_NAMED: Final = pickle.STACK_GLOBAL + pickle.MEMOIZE
+"""Occurs in every pickle that names a function or a class."""
+_MODULE: Final = b"subimport"
+"""Occurs in every pickle that contains a module."""
 
 
 class Target:
@@ -79,17 +87,19 @@ class Target:
         function: a weak reference to it, because it may hold much data.
         detector: None if it holds mutable data, so that only pickling it again reveals a change.
         reads: the globals that its pickle refers to.
+        code: see `Pickler.code`. Empty unless it has a detector.
         reach: how much of the program its own code can get at.
         handles: the scattered values that it refers to.
     """
 
-    __slots__ = ("definition", "detector", "function", "handles", "reach", "reads")
+    __slots__ = ("code", "definition", "detector", "function", "handles", "reach", "reads")
 
     def __init__(self, function: Callable[[], Any], definition: Definition, detector: ChangeDetector | None) -> None:
         self.function = function
         self.definition = definition
         self.detector = detector
         self.reads: tuple[GlobalName, ...] = ()
+        self.code: list[Any] = []
         self.reach = Reach.CODE
         self.handles: tuple[Scattered, ...] = ()
 
@@ -101,8 +111,16 @@ class _CachedCall(msgspec.Struct, frozen=True):
     options: Options
     prepared: PreparedCall
     selection: Selection
-    detector: ChangeDetector | None  # None if the selection covers all parts of the function
+    detector: ChangeDetector | None  # for the function, and for what it reaches in modules
     big: list[Snapshot]  # the big data that it reads
+
+
+class Compared:
+    """The code in a map's arguments so far. Its later chunks then see the modules as the first one did."""
+
+    def __init__(self) -> None:
+        self.code: set[object] = set()
+        self.context: ResolvedContext | None = None
 
 
 class Program:
@@ -147,9 +165,9 @@ class Program:
         """Start with empty caches. Also called after a fork, because the child is a separate program."""
         self._variables = Variables()
         self._fork_address = ""
-        self._setup = SetupDescriber(self._variables, self._seeds)
+        self._setup = SetupDescriber(self._variables, self._seeds, self._forget_calls)
         self._setup_due = True
-        self._seen_code: set[int] = set()  # of functions that were submitted since the set-up was read
+        self._seen_code: set[object] = set()  # of functions that were submitted since the set-up was read
         self._definition: Definition | None = None
         self._initializer_definitions: list[Definition] = []  # in every context
         self._environment = Environment()
@@ -158,6 +176,7 @@ class Program:
         self._log_code_of: Environment | None = None
         self._log_code_reads = False  # the log code refers to globals of the program
         self._prepared_in: set[str] = set()  # the modules that the initializer and the log code read
+        self._prepared_by: list[Any] = []  # the code of the initializer, whose objects any task may use
         self._first_log_number = 0
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
         self._targets: OrderedDict[int, Target] = OrderedDict()
@@ -255,12 +274,14 @@ class Program:
         kwargs: dict[str, Any],
         files: ClientFiles | None = None,
         futures: Futures | None = None,
+        compared: Compared | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
         """Pickle the arguments for a prepared function.
 
         Args:
             files: where to put large arguments.
             futures: receives the futures among the arguments. If there are any, the call needs `join_results`.
+            compared: the same object for all chunks of a map.
 
         Returns:
             The call, with a wider context if the arguments need one, then the data and the buffers of the arguments.
@@ -276,7 +297,7 @@ class Program:
         outer, current.futures = current.futures, futures  # `collecting`, inlined
         try:
             data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
-            if data.find(_BY_VALUE) >= 0:  # faster than `in`
+            if data.find(_BY_VALUE) >= 0 or data.find(_MODULE) >= 0:  # faster than `in`
                 with recording() as references:
                     data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
         except Exception as error:
@@ -285,10 +306,8 @@ class Program:
             raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
         finally:
             current.futures = outer
-        if references is not None or futures:
-            prepared = self._widen(prepared, data, references or References(), has_inputs=bool(futures))
-        elif data.find(payload.BY_NAME) >= 0 or (self._variables.others and self._variables.may_name_own_code(data)):
-            prepared = self._widen(prepared, data, References())
+        if futures or data.find(_NAMED) >= 0 or data.find(payload.BY_NAME) >= 0:
+            prepared = self._widen(prepared, data, references or References(), bool(futures), compared or Compared())
         if views is None:
             return prepared, data, None
         if files is None:
@@ -337,11 +356,13 @@ class Program:
         """
         with _lock:
             try:
-                data = self._variables.dump_by_value(value, None, False)
+                with recording() as references:
+                    data = self._variables.dump_by_value(value, None, False)
             except Exception as error:
                 raise Unpicklable(f"a {type(value).__name__} cannot be pickled: {error}") from error
         blob = pack(Kind.SCATTERED, UNNAMED, data)
         handle = Scattered(Definition(self._variables.key(), blob, name or type(value).__name__))
+        handle.code = references.code
         own_scattered[handle.definition.key] = handle
         return handle
 
@@ -374,11 +395,19 @@ class Program:
             )
         return unchanged
 
+    def _forget_calls(self) -> None:
+        """Prepare each call again, because the set-up has changed."""
+        self._variables.scan()
+        self._selector.follow_setup()
+        self._cached.clear()
+
     def _forget_modules(self, gone: set[str]) -> None:
         self._variables.forget_modules(gone)
         for key, target in list(self._targets.items()):
             if any(read.module in gone for read in target.reads):
                 del self._targets[key]
+        self._setup.forget(gone)
+        self._setup_due = True
         self._selector.forget_all()
         self._cached.clear()
 
@@ -405,13 +434,20 @@ class Program:
         if self._log_code_of is not self._environment:
             self._define_log_code()
         target = self._find_target(function)
+        definitions = self._setup.definitions
+        detector = ChangeDetector()
+        detector.add(self._follow([*target.code, *self._prepared_by], target.reads, target.reach, target.handles))
+        if definitions is not self._setup.definitions:  # which decides what can be pickled by name
+            target = self._find_target(function)
         selection, big = self._selector.select(target.reads, self._reach(target), self._scripts(target.reads))
         context = self._context(selection, options, target.handles)
         prepared = PreparedCall(target.definition, context)
         if target.detector is not None:
-            self._cached[id(function)] = _CachedCall(
-                function, options, prepared, selection, target.detector or None, big
-            )
+            detector.add(target.detector)
+            big += detector.big
+            self._cached[id(function)] = _CachedCall(function, options, prepared, selection, detector or None, big)
+        if target.detector is None or self._variables.name_of(function) is not None:
+            target.code, target.detector = [], None  # they would keep a deleted function's data alive
         self._targets[id(function)] = target
         self._targets.move_to_end(id(function))
         for key in _trim(self._targets, target.definition, lambda entry: entry.definition):
@@ -422,17 +458,42 @@ class Program:
         """Read modules and settings again if a pool was opened, the function is new, or a checked part has changed."""
         inner = getattr(function, "func", function) if type(function) is partial else function
         inner = inner.__func__ if type(inner) is types.MethodType else inner
-        key = id(inner.__code__ if type(inner) is types.FunctionType else inner if _is_reusable(inner) else type(inner))
+        key = inner.__code__ if type(inner) is types.FunctionType else id(inner if _is_reusable(inner) else type(inner))
         setup = self._setup
-        if self._shared or not (self._setup_due or key not in self._seen_code or not setup.unchanged()):
+        if self._shared or (not self._setup_due and key in self._seen_code and setup.detector.all_unchanged()):
             return
         if self._setup_due or len(self._seen_code) > CODES_MAX:
             self._seen_code.clear()
-        self._seen_code.add(key)
+            setup.forget()
         self._setup_due = False
         setup.refresh()
-        self._selector.follow_setup()
-        self._cached.clear()
+        self._seen_code.add(key)
+
+    def _follow(
+        self,
+        code: list[Any],
+        reads: Iterable[GlobalName],
+        reach: Reach,
+        handles: Iterable[Scattered],
+        with_settings: bool = True,
+    ) -> ChangeDetector:
+        """Bring up to date what a pickle reaches in the own modules, and return a detector for its next change."""
+        if self._shared:
+            return ChangeDetector()
+        reads = tuple(reads)
+        while True:
+            read_by_setup = self._setup.reads
+            variables = self._variables.collect([*reads, *read_by_setup], True)
+            if reach is Reach.ALL or any(variable.reflective for variable in variables.values()):
+                variables = self._selector.select(reads, Reach.ALL, self._scripts(reads))[0].variables
+            holders: list[Scattered | Variable] = [
+                *handles,
+                *variables.values(),
+                *(one for held in variables.values() for one in held.handles),
+            ]
+            detector = self._setup.follow([*code, *(one for holder in holders for one in holder.code)], with_settings)
+            if set(read_by_setup).issuperset(self._setup.reads):
+                return detector
 
     def _find_target(self, function: Callable[..., Any]) -> Target:
         """Return the cached target if the function is unchanged, or else pickle it.
@@ -447,11 +508,12 @@ class Program:
             return cached
         reusable = _is_reusable(function)
         if reusable and (type(function) is types.BuiltinFunctionType or is_importable(function)):
-            target = Target(
-                _weak_reference(function, self._targets),
-                self._define_target(function, plain_pickle(function), cached, True),
-                ChangeDetector(),
-            )
+            detector = ChangeDetector()
+            if is_own_function(function) or (isinstance(function, type) and is_defined_by_program(function)):
+                detector.add_importable(function)
+            definition = self._define_target(function, plain_pickle(function), cached, True)
+            target = Target(_weak_reference(function, self._targets), definition, detector)
+            target.code = [function]
             target.reach = Reach.NAMES if is_harmless_import(function) else Reach.CODE
             return target
         pickler = Pickler(ARGUMENT, self._variables.names, inheritance=self._variables.inheritance)
@@ -468,11 +530,14 @@ class Program:
             return self._find_target(function)
         detector = ChangeDetector()
         held, harmless = track_code(detector, pickler)
+        if reusable:
+            track_names(detector, pickler)
         is_reference = bool(pickler.reads) and not pickler.functions
         definition = self._define_target(function, data, cached, reusable and not is_reference)
         steady = reusable and all(map(is_frozen, held))
         target = Target(_weak_reference(function, self._targets), definition, detector if steady else None)
         target.reads, target.handles = tuple(pickler.reads), tuple(references.handles)
+        target.code = pickler.code
         if is_reflective(pickler):
             target.reach = Reach.ALL
             target.reads += tuple(names_in_strings(pickler))
@@ -551,26 +616,54 @@ class Program:
     # -- arguments that refer to the program ---------------------------------------------------------------------------
     @shielded
     def _widen(
-        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool = False
+        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool, compared: Compared
     ) -> PreparedCall:
         """Return the call with a context that also has what its pickled arguments refer to.
 
         Args:
             has_inputs: the arguments will include results of tasks, which may refer to all that those could reach.
         """
-        context = prepared.context
+        context = compared.context or prepared.context
         names_code = has_inputs or self._variables.may_name_own_code(data)
-        if references.reads or (names_code and not self._selector.covers(context, data, has_inputs)):
-            with _lock:
+        with _lock:
+            is_covered = not references.reads and (not names_code or self._selector.covers(context, data, has_inputs))
+            if not is_covered:
+                self._variables.scan()
+            if not self._shared and self._follow_arguments(data, references, has_inputs, compared):
+                is_covered &= all(one.key in context.wire.needs for one in self._setup.definitions)
+            if not is_covered:
                 context = self._select_again(prepared, data, references, has_inputs)
+        compared.context = context
         return PreparedCall(prepared.function, self._add_handles(context, references.handles))
+
+    def _follow_arguments(self, data: bytes, references: References, has_inputs: bool, compared: Compared) -> bool:
+        """Bring up to date what the arguments reach in modules. Return False if an earlier chunk has done that."""
+        code = [*references.code, *self._setup.names_in(data)]
+        code += [GlobalName(one.__name__, EVERY) for one in references.code if type(one) is types.ModuleType]
+        reads = list(references.reads) or within((MAIN,), self._named_in(data))
+        keys = {*reads, *map(key_of, code), *map(id, references.handles)}
+        if compared.context is not None and keys <= compared.code:
+            return False
+        compared.code |= keys
+        if compared.context is None and not self._setup.probe.unchanged():
+            self._setup.refresh()
+        if has_inputs:
+            self._setup.follow_all()
+        if keys:
+            self._follow(code, reads, Reach.CODE, references.handles, with_settings=False)
+        return True
+
+    def _named_in(self, data: bytes) -> list[GlobalName]:
+        """Return the functions and classes of scripts that a pickle may name."""
+        if not self._variables.may_name_own_code(data):
+            return []
+        return [name for name in self._variables.functions if mentions(data, name.variable.encode())]
 
     def _select_again(
         self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool
     ) -> ResolvedContext:
         """Return a context for the function and its arguments together."""
         self._mark_given_objects(prepared.function)
-        self._variables.scan()
         if has_inputs:
             self._selector.want_named()
         reach = Reach.ALL if references.reflective else max(Reach.CODE, self._selector.reach_of(prepared.context))
@@ -579,7 +672,7 @@ class Program:
         if target is not None:
             reach, handles = max(reach, target.reach), target.handles
             self._variables.wanted.update(dict.fromkeys(target.reads))  # `prepare` has compared them
-        named = [name for name in self._variables.functions if mentions(data, name.variable.encode())]
+        named = self._named_in(data)
         scripts = self._scripts([*(target.reads if target else ()), *references.reads])
         if has_inputs or target is None:
             scripts = tuple(dict.fromkeys([*scripts, *filter(is_script, self._variables.modules)]))
@@ -604,9 +697,13 @@ class Program:
         """
         with _lock:
             self._setup.pools += 1
-            self._setup_due = True
-            self._cached.clear()
+            self.read_again()
             return self._own_definition()
+
+    def read_again(self) -> None:
+        """Let the next submit read the whole set-up, as the first of a new client must."""
+        self._setup_due = True
+        self._cached.clear()
 
     def _own_definition(self) -> Definition:
         if self._definition is None:
@@ -650,6 +747,8 @@ class Program:
             ) from error
         self._variables.wanted.update(references.reads)
         self._prepared_in.update(read.module for read in references.reads)
+        read = self._variables.collect(references.reads, True).values()
+        self._prepared_by = [*references.code, *(one for variable in read for one in variable.code)]
         script = self._scripts(references.reads)[0]
         for name, value in globals_of(script).copy().items():  # a runner binds these before the initializer runs
             if name[:2] != "__" and self._variables.exports.name_of(value) is not None:

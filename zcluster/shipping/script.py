@@ -295,6 +295,12 @@ def is_installed(path: str) -> bool:
     return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)
 
 
+def is_own_file(namespace: dict[str, Any]) -> bool:
+    """Return whether these are the globals of a file that is not installed."""
+    file = namespace.get("__file__")
+    return isinstance(file, str) and not is_installed(file)
+
+
 @functools.cache
 def _installed_into(directory: str) -> set[str]:
     """Return the files and packages that an installer has put into a directory, as `pip install --target` does."""

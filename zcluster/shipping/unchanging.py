@@ -16,7 +16,7 @@ from zcluster.shipping import description, payload
 from zcluster.shipping.definitions import UNNAMED, Kind, PreparedCall, pack
 from zcluster.shipping.pickling.futures import Futures
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.program import Program
+from zcluster.shipping.program import Compared, Program
 from zcluster.shipping.setup.environment import Environment
 from zcluster.tasks.protocol import DEFAULT, FORKED, Buffers, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles
@@ -65,8 +65,9 @@ class UnchangingProgram(Program):
         kwargs: dict[str, Any],
         files: ClientFiles | None = None,
         futures: Futures | None = None,
+        compared: Compared | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
-        """Pickle the arguments without widening the context. `files` and `futures` are ignored."""
+        """Pickle the arguments without widening the context. The last three arguments are ignored."""
         data, views = payload.dump_parts((args, kwargs) if kwargs else args)
         return (prepared, data, None) if views is None else (prepared, b"", [data, *map(bytes, views)])
 

@@ -57,7 +57,7 @@ from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import Failure
 from zcluster.tasks.hosting import Hosted, Placement
 
-PROTOCOL: Final = 6
+PROTOCOL: Final = 7
 """Also covers the classes and functions that tasks pickle. `tests/data/protocols` records them all."""
 INLINE_BYTES_MAX: Final = 64 << 10
 MESSAGE_BYTES_MAX: Final = 8 << 30

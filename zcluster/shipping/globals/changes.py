@@ -21,12 +21,14 @@ from __future__ import annotations
 
 import enum
 import pickle
+import sys
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from itertools import repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
+from zcluster.shipping.pickling.modules import is_importable
 from zcluster.shipping.pickling.plain import Keep, dump_plain, is_being_changed
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
 
@@ -213,7 +215,7 @@ class ChangeDetector:
         self._holders: list[Any] = []
         self._values: list[Any] = []
         self._without_attributes: list[types.FunctionType] = []
-        self._mappings: list[tuple[Mapping[str, Any], list[Any]]] = []
+        self._mappings: list[tuple[Mapping[str, Any], list[str], list[Any]]] = []
         self._keys: list[tuple[dict[str, Any], list[str]]] = []
         self.small: list[Snapshot] = []
         self.big: list[Snapshot] = []
@@ -244,6 +246,8 @@ class ChangeDetector:
                 self.add_part(_get_content, cell, cell.cell_contents)
             except ValueError:
                 pass  # the cell is empty
+        if function.__kwdefaults__:
+            self.add_mapping(function.__kwdefaults__)
         if function.__dict__:
             self.add_mapping(function.__dict__)
             held += function.__dict__.values()
@@ -262,8 +266,33 @@ class ChangeDetector:
         """Track reloads of a module that the runner imports. `importlib.reload` gives it a new `__spec__`."""
         self.add_part(_get_specification, module, getattr(module, "__spec__", None))
 
-    def add_mapping(self, mapping: Mapping[str, Any]) -> None:
-        self._mappings.append((mapping, list(mapping.values())))
+    def add_code(self, function: types.FunctionType) -> None:
+        self.add_part(_PARTS[0], function, function.__code__)
+
+    def add_importable(self, value: Any) -> None:
+        """Require a function or class to stay under its name."""
+        namespace = vars(sys.modules[value.__module__])
+        name = value.__qualname__
+        if namespace.get(name) is value:
+            self.add_part(namespace.get, name, value)
+        else:
+            self.add_part(is_importable, value, True)
+
+    def add_mapping(self, mapping: Mapping[str, Any], content: Mapping[str, Any] | None = None) -> None:
+        """Track the keys and values of a mapping. `content` is a copy from the moment at which it was read."""
+        content = dict(mapping) if content is None else content
+        self._mappings.append((mapping, list(content), list(content.values())))
+
+    def add_absent(self, mapping: dict[str, Any], content: Mapping[str, Any], names: set[str]) -> None:
+        """Count it as a change when a mapping gets one of these names that its copy `content` lacks."""
+        if len(names) > len(content):
+            self.add_part(frozenset(content).issuperset, mapping, True)
+        elif absent := names - content.keys():
+            self.add_part(mapping.keys().isdisjoint, absent, True)
+
+    def add_length(self, container: Sized) -> None:
+        length = len(container)
+        self.add_part(lambda one: len(one) == length, container, True)
 
     def add_snapshot(self, taken: Snapshot) -> None:
         (self.big if taken.big else self.small).append(taken)
@@ -295,8 +324,8 @@ class ChangeDetector:
                 return False
             if self._without_attributes and any(map(_get_attributes, self._without_attributes)):
                 return False
-            for mapping, entries in self._mappings:
-                if len(mapping) != len(entries) or not all(map(is_, mapping.values(), entries)):
+            for mapping, keys, entries in self._mappings:
+                if list(mapping) != keys or not all(map(is_, mapping.values(), entries)):
                     return False
             for taken in self.small:
                 if not taken.unchanged():
@@ -307,6 +336,9 @@ class ChangeDetector:
 
     def big_unchanged(self) -> bool:
         return all_unchanged(self.big)
+
+    def all_unchanged(self) -> bool:
+        return self.unchanged() and (not self.big or all_unchanged(self.big))
 
 
 def all_unchanged(snapshots: list[Snapshot]) -> bool:

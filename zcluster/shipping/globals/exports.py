@@ -3,13 +3,14 @@
     from settings import CONFIG       in a runner the global is `settings.CONFIG` too, and not a second dictionary
     from random import random         a method of the module's own generator, which differs between processes
 
-Only names that an import provides count. An object that the program has put into a module is sent by value.
+An object that the script has put into a module is sent as the script's own.
 """
 
 from __future__ import annotations
 
 import sys
 import types
+from collections.abc import Container
 from typing import Any, Final
 
 from zcluster.shipping import script
@@ -25,7 +26,8 @@ class Exports:
     """An index of the globals of the program's own modules, and of the libraries that its script imports from.
 
     Attributes:
-        own: id -> name, of the objects that the program's own modules create when they are imported.
+        own: id -> name, of the objects that the program's own modules hold.
+        assigned: the names of the attributes that the script assigns.
     """
 
     def __init__(self) -> None:
@@ -33,7 +35,7 @@ class Exports:
         self._libraries: dict[int, list[GlobalName]] = {}
         self._indexed: set[str] = set()
         self._mentioned: set[str] = set()
-        self._assigned: set[str] = set()
+        self.assigned: set[str] = set()
 
     def scan(self, own_modules: set[str]) -> None:
         """Index the libraries again."""
@@ -41,7 +43,7 @@ class Exports:
         self._libraries, self._indexed = {}, set(own_modules)
         self._mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
         self._mentioned |= source.mentioned
-        self._assigned = {path[-1] for path in source.assigned}
+        self.assigned = {path[-1] for path in source.assigned}
         for module in source.imported:
             self._index(module)
         for value in main.values():
@@ -56,6 +58,19 @@ class Exports:
             for attribute, value in list(getattr(sys.modules[name], "__dict__", {}).items()):
                 if type(value) not in _BY_VALUE and attribute[:2] != "__" and attribute != "_":
                     self._libraries.setdefault(id(value), []).append(GlobalName(name, attribute))
+
+    def offer(self, name: GlobalName, value: Any) -> None:
+        """Let pickles refer to an object of an own module by this name, unless it has another."""
+        known = self.own.get(id(value))
+        if known is None or not _holds(known, value):
+            self.own[id(value)] = name
+
+    def withdraw(self, name: GlobalName, value: Any) -> None:
+        if self.own.get(id(value)) == name:
+            del self.own[id(value)]
+
+    def keep_only(self, modules: Container[str]) -> None:
+        self.own = {key: name for key, name in self.own.items() if name.module in modules}
 
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the name under which a runner can import the value, or None."""
@@ -72,7 +87,7 @@ class Exports:
         if kind.__module__ not in self._indexed and kind.__module__ != "builtins":
             self._index(str(kind.__module__))
         for name in self._libraries.get(id(value), ()):
-            if name.variable in self._mentioned and name.variable not in self._assigned and _holds(name, value):
+            if name.variable in self._mentioned and name.variable not in self.assigned and _holds(name, value):
                 return name
         return None
 

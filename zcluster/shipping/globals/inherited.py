@@ -124,8 +124,10 @@ class Inheritance:
         if value is not root and (name := pickler.name_of(value)) is not None:
             return pickler.refer(name)
         if kind is types.FunctionType or issubclass(kind, type):
+            pickler.code.append(value)
             return self._survey_definition(pickler, value)
         if kind is types.ModuleType:
+            pickler.code.append(value)
             return self.keep(value, opaque=False)
         if not self.is_opaque(value):
             with suppress(Exception):
@@ -183,20 +185,12 @@ class Inheritance:
 
 def _classes_without_a_name() -> dict[int, type]:
     """Return, by id, all classes that cannot be imported, and number them."""
-    seen: dict[int, type] = {}
-    todo: list[type] = [object]
-    while todo:
-        subclasses: list[type] = type.__subclasses__(todo.pop())
-        for cls in subclasses:
-            if id(cls) not in seen:
-                seen[id(cls)] = cls
-                todo.append(cls)
     unnamed = {}
-    for key, cls in seen.items():
+    for cls in classes.all_classes():
         with suppress(Exception):  # a metaclass may make its classes unhashable
             if cls.__flags__ & HEAP_TYPE and not is_importable(cls):
                 cloudpickle_internals.class_number(cls)
-                unnamed[key] = cls
+                unnamed[id(cls)] = cls
     return unnamed
 
 

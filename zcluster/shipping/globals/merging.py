@@ -15,28 +15,38 @@ import collections
 import io
 import itertools
 import types
+from contextlib import suppress
 from typing import Any, Final
 
-from zcluster.shipping.pickling.placeholders import is_unavailable
-from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance
+from zcluster.shipping.pickling.modules import is_importable
+from zcluster.shipping.pickling.placeholders import UnavailableMock, is_mock, is_unavailable
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance, is_python_instance
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
 _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
 
 
 def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) -> bool:
-    """Return whether two values have the same content. A placeholder in `new` matches any object."""
+    """Return whether two values have the same content. A placeholder in `new` matches any real object."""
     kind = type(old)
     if old is new:
         return True
     if is_unavailable(new):
-        return kind not in PLAIN and old is not ABSENT
+        if type(new) is UnavailableMock:
+            return kind is UnavailableMock or is_mock(old)
+        return kind not in PLAIN and kind is not UnavailableMock and old is not ABSENT
     if kind is not type(new) or old is ABSENT or new is ABSENT:
         return False
     if kind in PLAIN:
         return bool(old == new or (old != old and new != new))  # noqa: PLR0124
     if kind in _LOCKS or isinstance(old, io.TextIOWrapper):
         return True
+    if (
+        kind is types.FunctionType
+        and old.__globals__.get("__name__") == "__main__"
+        and old.__globals__ is not new.__globals__
+    ):
+        return False
     if kind is types.ModuleType or isinstance(old, type):
         return _is_same_definition(old, new)
     seen = {} if seen is None else seen
@@ -54,7 +64,7 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
 
 def _is_same_definition(old: Any, new: Any) -> bool:
     """Match classes by name: one that a module creates without an importable name arrives as a second class."""
-    if not isinstance(old, type) or old.__module__ == "__main__":
+    if not isinstance(old, type) or old.__module__ == "__main__" or is_importable(old) or is_importable(new):
         return False
     return (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
 
@@ -72,8 +82,9 @@ def _parts(value: Any) -> list[Any]:
         return [bytes(value)]
     if kind is types.FunctionType:
         code = value.__code__
+        defaults = value.__defaults__, value.__kwdefaults__, value.__globals__.get("__name__")
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        return [code.co_qualname, code.co_code, code.co_names, code.co_consts, value.__defaults__, *cells]
+        return [code.co_qualname, code.co_code, code.co_names, code.co_consts, *defaults, *cells]
     if kind is types.CodeType:
         return [value.co_code, value.co_names, value.co_consts]
     if kind is types.MethodType:
@@ -111,6 +122,8 @@ class _Merge:
         if alike(base, theirs) or alike(ours, theirs):
             return ours
         kind = type(theirs)
+        if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):
+            return tuple(map(self.value, ours, base, theirs))
         if kind is type(ours) is type(base) and not is_frozen(theirs):
             self._visited.add(id(theirs))
             if kind in _DICTIONARIES and all(map(is_frozen, theirs)):
@@ -122,7 +135,7 @@ class _Merge:
                 theirs.difference_update(removed)
                 theirs.update(added)
                 return theirs
-            if is_plain_instance(theirs):
+            if is_plain_instance(theirs) and not kind.__module__.startswith("pandas"):  # it caches columns
                 self._mapping(vars(ours), vars(base), vars(theirs))
                 return theirs
             self._visited.discard(id(theirs))
@@ -169,7 +182,12 @@ def refill(target: Any, source: Any) -> Any:
         if (target.shape, target.dtype) != (source.shape, source.dtype) or not target.flags.writeable:
             return source
         target[...] = source
-    elif not is_plain_instance(target):
+    elif is_python_instance(target):
+        for member in [one for cls in type(target).__mro__[:-1] for one in vars(cls).values()]:
+            if type(member) is types.MemberDescriptorType and member.__name__ != "__dict__":
+                with suppress(AttributeError):
+                    member.__set__(target, member.__get__(source))
+    else:
         return source
     if hasattr(target, "__dict__"):
         vars(target).clear()

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import builtins
 import re
+import sys
 import types
 from typing import Any, Final
 
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.pickling.bytecode import analyze
-from zcluster.shipping.pickling.modules import is_script, module_name
+from zcluster.shipping.pickling.modules import globals_of, is_importable, is_script, module_name
 from zcluster.shipping.pickling.pickler import Pickler
+from zcluster.shipping.script import is_own_file
 
 _HARMLESS_NAMES: Final = """
     __future__ abc array base64 binascii bisect bz2 calendar cmath collections colorsys configparser copy csv
@@ -77,6 +79,15 @@ def track_code(detector: ChangeDetector, pickler: Pickler) -> tuple[list[Any], b
         and all(HARMLESS_MODULES.issuperset(name.partition(".")[0] for name in code.imports) for code in codes)
     )
     return held, harmless
+
+
+def track_names(detector: ChangeDetector, pickler: Pickler) -> None:
+    """Require the names in a pickle to go on standing for the same objects."""
+    for (module, variable), value in pickler.referred.items():
+        detector.add_part(globals_of(module).get, variable, value)
+    for value in pickler.code:
+        if callable(value) and is_importable(value) and is_own_file(vars(sys.modules[value.__module__])):
+            detector.add_importable(value)
 
 
 def is_harmless_import(function: Any) -> bool:

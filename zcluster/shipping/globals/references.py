@@ -20,10 +20,11 @@ class Scattered:
     change afterwards. It is dropped everywhere when the last reference to this handle is gone.
     """
 
-    __slots__ = ("__weakref__", "contexts", "definition")
+    __slots__ = ("__weakref__", "code", "contexts", "definition")
 
     def __init__(self, definition: Definition) -> None:
         self.definition = definition
+        self.code: list[Any] = []
         self.contexts: dict[bytes, ResolvedContext] = {}
 
     def __reduce__(self) -> Any:
@@ -36,11 +37,12 @@ class Scattered:
 
 
 class References:
-    """The scattered values and the globals that a pickle refers to."""
+    """The scattered values, the globals and the code (see `Pickler.code`) that a pickle refers to."""
 
     def __init__(self) -> None:
         self.handles: list[Scattered] = []
         self.reads: dict[GlobalName, None] = {}
+        self.code: list[Any] = []
         self.reflective = False
 
 

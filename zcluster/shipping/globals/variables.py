@@ -50,7 +50,7 @@ from zcluster.shipping.globals.changes import (
     snapshot,
 )
 from zcluster.shipping.globals.exports import Exports
-from zcluster.shipping.globals.reach import HARMLESS_MODULES, is_reflective, names_in_strings, track_code
+from zcluster.shipping.globals.reach import HARMLESS_MODULES, is_reflective, names_in_strings, track_code, track_names
 from zcluster.shipping.globals.references import Scattered, being_recorded, recording
 from zcluster.shipping.pickling import arrays, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
@@ -100,7 +100,7 @@ class Variable:
         serial: stays the same as long as the global is the same object.
         definition: None for the name of a builtin, which the runner has too.
         reads: the other globals that it needs.
-        referred: the globals that its pickle refers to, each with the value that it had then.
+        code: see `Pickler.code`.
         closed: it gives access to nothing that can change.
         reflective: its code may look globals up without naming them.
         left_out: it was not sent, because it is big.
@@ -109,7 +109,7 @@ class Variable:
     """
 
     __slots__ = (
-        *("closed", "definition", "handles", "left_out", "outdated", "reads", "referred", "reflective", "serial"),
+        *("closed", "definition", "handles", "left_out", "outdated", "reads", "code", "reflective", "serial"),
         *("value", "detector"),
     )
 
@@ -119,7 +119,7 @@ class Variable:
         self.definition: Definition | None = None
         self.reads: tuple[GlobalName, ...] = ()
         self.detector = ChangeDetector()
-        self.referred: dict[GlobalName, Any] = {}
+        self.code: list[Any] = []
         self.closed = True
         self.left_out = self.outdated = self.reflective = False
         self.handles: tuple[Scattered, ...] = ()
@@ -127,8 +127,6 @@ class Variable:
     def unchanged(self, with_big: bool) -> bool:
         """Return whether the definition is still current. Big data is compared only `with_big`."""
         if self.outdated or not self.detector.unchanged():
-            return False
-        if any(globals_of(module).get(name) is not value for (module, name), value in self.referred.items()):
             return False
         return not with_big or self.detector.big_unchanged()
 
@@ -293,6 +291,7 @@ class Variables:
         inherited = self._inherited.get(name)
         if inherited is not None and inherited.value is value and issubclass(type(value), type):
             variable.reads += inherited.reads  # only its changes were pickled
+            variable.code += inherited.code
             variable.reflective |= inherited.reflective
         self._known[name] = self._refreshed[name] = variable
         return variable
@@ -364,7 +363,6 @@ class Variables:
                 raise
             variable.detector = ChangeDetector()
             return Kind.GLOBAL, plain_pickle(_placeholder(name, value, error))
-        variable.referred = pickler.referred
         if frozen:
             return Kind.GLOBAL, data
         return Kind.DATA, data
@@ -378,17 +376,20 @@ class Variables:
             other = base or first
             assert other is not None
             variable.reads = (other,)
-            variable.referred = {other: globals_of(other.module)[other.variable]}
+            other_value = globals_of(other.module)[other.variable]
+            variable.detector.add_part(globals_of(other.module).get, other.variable, other_value)
             variable.closed = True
             # It must be bound again whenever the other one is.
             if not is_frozen(value) and not _is_unseeded(other, value):
-                variable.detector.add_snapshot(self._snapshot(variable.referred[other]))
+                variable.detector.add_snapshot(self._snapshot(other_value))
             reference = Reference(other)
             if base is not None:
-                return Kind.GLOBAL, plain_pickle(_view(value, variable.referred[other], reference))
+                return Kind.GLOBAL, plain_pickle(_view(value, other_value, reference))
             return Kind.GLOBAL, plain_pickle(reference)
         imported = self.exports.name_of(value)
         if imported is not None:
+            variable.code = [imported, type(value)]
+            variable.detector.add_part(globals_of(imported.module).get, imported.variable, value)
             return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable)))
         if _is_unseeded(name, value):
             return Kind.GLOBAL, plain_pickle(_new_generator(value))
@@ -427,6 +428,7 @@ class Variables:
                 raise
             return b""
         variable.reads = tuple(pickler.reads)
+        track_names(variable.detector, pickler)
         return data
 
     def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, Pickler]:
@@ -483,6 +485,8 @@ class Variables:
     def _track_parts(self, name: GlobalName, variable: Variable, pickler: Pickler) -> None:
         """Track the functions and classes in a value that was pickled, and note what they read."""
         frozen = is_frozen(variable.value)
+        variable.code = pickler.code
+        track_names(variable.detector, pickler)
         variable.reflective = is_reflective(pickler)
         variable.reads = (*pickler.reads, *(names_in_strings(pickler) if variable.reflective else ()))
         if frozen or self.inheritance is not None:
@@ -493,6 +497,8 @@ class Variables:
                     if not pickler.classes or self._is_comparable(value):
                         variable.detector.add_snapshot(self._snapshot(value))
             variable.closed = frozen and harmless and self._is_harmless(name, variable.value)
+        else:
+            track_code(variable.detector, pickler)
 
     def _is_harmless(self, name: GlobalName, value: Any) -> bool:
         """Return whether an immutable global stays as it is: no function assigns it, or it is a harmless module."""
@@ -618,6 +624,7 @@ class Variables:
         data = pickler.dumps(value)
         if (references := being_recorded()) is not None:
             references.reads.update(pickler.reads)
+            references.code += pickler.code
             references.reflective |= is_reflective(pickler)
         return data
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import marshal
+import opcode
 import types
 from collections.abc import Iterator
 from typing import Final
@@ -24,6 +25,7 @@ class CodeInfo:
         self.reads: dict[str, None] = {}
         self.loads: set[str] = set()
         self.stores: set[str] = set()
+        self.stored_attributes: set[str] = set()
         self.strings: list[str] = []
         self.imports: set[str] = set()
         self.names: set[str] = set()
@@ -41,6 +43,8 @@ class CodeInfo:
             elif operation == "STORE_GLOBAL":
                 self.reads[name] = None
                 self.stores.add(name)
+            elif operation == "STORE_ATTR":
+                self.stored_attributes.add(name)
             elif operation == "IMPORT_NAME":
                 self.imports.add(name)
         for constant in code.co_consts:
@@ -64,6 +68,19 @@ def analyze(code: types.CodeType) -> CodeInfo:
             _codes.clear()
         info = _codes[id(code)] = CodeInfo(code)
     return info
+
+
+def names_in(code: types.CodeType) -> set[str]:
+    """Return the names of globals and attributes in a code object, and its strings. Much faster than `analyze`."""
+    names: set[str] = set()
+    for one in nested_code(code):
+        names.update(one.co_names, [constant for constant in one.co_consts if type(constant) is str])
+    return names
+
+
+def uses(code: types.CodeType, operation: str) -> bool:
+    """Return whether a code object, or one inside it, has this instruction."""
+    return any(opcode.opmap[operation] in one.co_code[::2] for one in nested_code(code))
 
 
 def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:

@@ -191,6 +191,19 @@ def is_defined_by_program(cls: type) -> bool:
     return cls in received or cls.__module__ == "__main__" or (isinstance(file, str) and not is_installed(file))
 
 
+def all_classes() -> list[type]:
+    """Return the classes of this process."""
+    seen: dict[int, type] = {}
+    todo: list[type] = [object]
+    while todo:
+        subclasses: list[type] = type.__subclasses__(todo.pop())
+        for cls in subclasses:
+            if id(cls) not in seen:
+                seen[id(cls)] = cls
+                todo.append(cls)
+    return list(seen.values())
+
+
 def _has_library_hooks(cls: type) -> bool:
     """Return whether creating the class runs a library's metaclass or `__init_subclass__`."""
     owners = [base for base in cls.__mro__[1:-1] if "__init_subclass__" in vars(base)] + list(type(cls).__mro__[:-2])
@@ -226,6 +239,8 @@ def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
     """Return the class that came before under the same number, or a new one without attributes."""
     known = cloudpickle_internals.numbered_classes().get(args[-2])
     if known is not None:
+        if known in received and make is cloudpickle_internals.class_maker() and known.__bases__ != args[2]:
+            _setter(known)("__bases__", args[2])  # the module of a base was reloaded
         return known
     if make not in (cloudpickle_internals.class_maker(), make_with_keywords):
         with _without_hooks(args[1] if make is make_struct else args[0], is_defined_by_program):

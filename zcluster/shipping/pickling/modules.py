@@ -27,7 +27,7 @@ from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping.definitions import MAIN, GlobalName
 from zcluster.shipping.pickling import cloudpickle_internals
 
-MAIN_MODULES: Final = ("__main__", "__mp_main__")
+MAIN_MODULES: Final = ("__main__", "__mp_main__", "<run_path>")
 BOUND_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
 _modules: dict[str, types.ModuleType] = {}
 """The module of MAIN, and the anonymous modules that came from other processes, by name."""

@@ -51,6 +51,7 @@ from zcluster.shipping.pickling.placeholders import (
     Unavailable,
     UnavailableClass,
     reason_of,
+    reduce_mock,
     unavailable_class,
 )
 from zcluster.shipping.pickling.plain import BoundedFile, Keep, TooBig, is_being_changed
@@ -172,6 +173,7 @@ def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], A
     return ChainMap(own, of_multiprocessing, cloudpickle_internals.reducers())
 
 
+_CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
 
 
@@ -247,6 +249,7 @@ class Pickler(pickle.Pickler):
     Attributes:
         reads: the globals that the receiver will need.
         functions, classes: those that were written by value.
+        code: all functions, classes and modules that it has met, and the names of the modules' objects.
         referred: the value of each global that was written as a reference.
         contents: the objects with an identity that were written, by `id`. Empty without `tokens`.
     """
@@ -276,6 +279,7 @@ class Pickler(pickle.Pickler):
         self.reads: dict[GlobalName, None] = {}
         self.functions: list[types.FunctionType] = []
         self.classes: list[type] = []
+        self.code: list[Any] = []
         self.referred: dict[GlobalName, Any] = {}
         self.contents: dict[int, Any] = {}
         self._style = style
@@ -323,6 +327,10 @@ class Pickler(pickle.Pickler):
         """Return an object's reduction, or NotImplemented for that of the dispatch table or of the object itself."""
         kind = type(value)
         root = self._root
+        if issubclass(kind, _CODE):
+            self.code.append(value)
+        if self._style.use == "global" and (mock := reduce_mock(value)):
+            return mock
         if root is not None and value is root.value:
             self._root = None
             return self._global(root.name, root.serial, value)
@@ -376,7 +384,9 @@ class Pickler(pickle.Pickler):
         """Return the reduction to a global of the receiver."""
         if name.module.startswith("="):
             self.reads[name] = None
-            self.referred[name] = globals_of(name.module).get(name.variable)
+        else:
+            self.code.append(name)
+        self.referred[name] = globals_of(name.module).get(name.variable)
         return refer, tuple(name)
 
     def _reduce_in_global(self, value: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import types
 import warnings
 from typing import Any, Final
 
@@ -15,10 +16,11 @@ REMEDY: Final = (
 )
 
 
-def warn(subject: str, reason: str = "", line: int = 0) -> None:
+def warn(subject: str, reason: str = "", line: int = 0, *, is_certain: bool = True) -> None:
     """Warn that tasks lack a part of the program's set-up. `line` is a line of the script."""
+    verb = "does" if is_certain else "may"
     text = (
-        f"zcluster: {subject} does not reach the program's tasks{f' ({reason})' if reason else ''}. "
+        f"zcluster: {subject} {verb} not reach the program's tasks{f' ({reason})' if reason else ''}. "
         f"Do it in an initializer, or pass {FORK} to Executor"
     )
     warnings.warn_explicit(text, RuntimeWarning, vars(sys.modules["__main__"]).get("__file__", "__main__"), line)
@@ -31,10 +33,28 @@ class Unavailable:
         object.__setattr__(self, "_reason", reason)
 
     def __reduce__(self) -> tuple[type[Unavailable], tuple[str]]:
-        return Unavailable, (reason_of(self),)
+        return type(self), (reason_of(self),)
 
     def __repr__(self) -> str:
         return f"<not available here: {reason_of(self)}>"
+
+
+class UnavailableMock(Unavailable):
+    """A placeholder for a mock. Unlike others, it is never taken for the real object that a runner has there."""
+
+
+def is_mock(value: Any) -> bool:
+    """Return whether `unittest.mock` has made the value. With `autospec`, it makes functions that hold a mock."""
+    if type(value) is types.FunctionType:
+        value = vars(value).get("mock")
+    return issubclass(type(value), getattr(sys.modules.get("unittest.mock"), "NonCallableMock", ()))
+
+
+def reduce_mock(value: Any) -> tuple[Any, ...] | None:
+    """Reduce a mock to a placeholder. Return None for a plain `Mock`, which can be copied, and for any other value."""
+    if not is_mock(value) or (type(value).__name__ == "Mock" and value.__class__ is type(value)):
+        return None
+    return UnavailableMock, (f"the mock {value!r} is not available here. Patch with a function instead. {REMEDY}",)
 
 
 class UnavailableClass(type):
@@ -49,7 +69,7 @@ def unavailable_class(name: str, reason: str) -> type:
 
 
 def is_unavailable(value: Any) -> bool:
-    return type(value) in (Unavailable, UnavailableClass)
+    return type(value) in (Unavailable, UnavailableMock, UnavailableClass)
 
 
 def reason_of(placeholder: Any) -> str:
@@ -64,7 +84,7 @@ def _refuse(self: Any, /, *args: object, **kwargs: object) -> Any:
 
 _OPERATIONS: Final = """getattr setattr delattr call getitem setitem delitem contains iter next len bool enter exit
     int float index str add radd sub rsub mul rmul truediv rtruediv floordiv mod matmul pow neg lt le gt ge eq ne hash
-    await aenter aiter instancecheck subclasscheck fspath or ror and rand"""
+    format await aenter aiter instancecheck subclasscheck fspath or ror and rand"""
 for _operation in _OPERATIONS.split():
     setattr(Unavailable, f"__{_operation}__", _refuse)
 for _operation in ("getattr", "call", "getitem", "iter", "instancecheck", "subclasscheck"):

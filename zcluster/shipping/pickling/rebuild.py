@@ -82,6 +82,8 @@ class Receiver(Protocol):
 
 receiver: Receiver | None = None
 """Set in a runner; None in the program."""
+need_attribute: Callable[[str, str], None] | None = None
+"""Set in a runner: brings an attribute of an imported module up to date, because a pickle is about to read it."""
 
 
 class _Unpickler(pickle.Unpickler):
@@ -91,6 +93,11 @@ class _Unpickler(pickle.Unpickler):
         if type(key[0]) is str:
             return refer(*key)
         return key[1] if receiver is None else receiver.shared(*key)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if need_attribute is not None:
+            need_attribute(module, name)
+        return super().find_class(module, name)
 
 
 def load(data: bytes | memoryview) -> Any:
@@ -108,6 +115,8 @@ def refer(module: str, variable: str) -> Any:
     """Return the value of a global in this process."""
     if receiver is not None:
         receiver.need_now(GlobalName(module, variable))
+    if need_attribute is not None:
+        need_attribute(module, variable)
     namespace = globals_of(module)
     if variable in namespace or module.startswith("="):
         return namespace[variable]
@@ -149,7 +158,12 @@ def original(module: str, path: str) -> Any:
     """Return a module's attribute as its import defined it, even if the program has replaced it."""
     imported = importlib.import_module(module)
     name = GlobalName(module, path)
-    return originals[name] if name in originals else attribute(imported, path)
+    found = originals[name] if name in originals else attribute(imported, path)
+    if issubclass(type(found), type) and found.__qualname__ == path:
+        return found
+    # A decorator of the class, or a patch before a fork, has put another object under its name.
+    hidden = [cls for cls in classes.all_classes() if cls.__qualname__ == path and cls.__module__ == module]
+    return hidden[-1] if hidden else found
 
 
 # -- functions ---------------------------------------------------------------------------------------------------------

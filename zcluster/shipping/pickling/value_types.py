@@ -83,14 +83,35 @@ def has_identity(value: Any) -> bool:
     return module not in _WITHOUT_IDENTITY and not is_frozen(value)
 
 
-def is_plain_instance(value: Any) -> bool:
-    """Return whether all of the object's state is in its `__dict__`."""
+def is_python_instance(value: Any) -> bool:
+    """Return whether all of the object's state is in its `__dict__` and its slots."""
     if type(value) is types.SimpleNamespace:
         return True
-    return bool(type(value).__dictoffset__) and all(
-        cls.__flags__ & (HEAP_TYPE | _IMMUTABLE_TYPE) == HEAP_TYPE and not vars(cls).get("__slots__")
+    return all(
+        cls.__flags__ & (HEAP_TYPE | _IMMUTABLE_TYPE) == HEAP_TYPE and _is_python_class(cls)
         for cls in type(value).__mro__[:-1]
     )
+
+
+def _is_python_class(cls: type) -> bool:
+    return bool(cls.__dictoffset__) or "__slots__" in vars(cls) or cls.__basicsize__ == object.__basicsize__
+
+
+def is_plain_instance(value: Any) -> bool:
+    """Return whether all of the object's state is in its `__dict__`."""
+    has_slots = any(vars(cls).get("__slots__") for cls in type(value).__mro__)
+    return bool(type(value).__dictoffset__) and not has_slots and is_python_instance(value)
+
+
+def own_attributes(value: Any) -> dict[str, Any]:
+    """Return the `__dict__` of an object other than a class, without waking a proxy; an empty one if it has none."""
+    if not type(value).__dictoffset__ or issubclass(type(value), type):
+        return {}
+    try:
+        attributes = object.__getattribute__(value, "__dict__")
+    except Exception:
+        return {}
+    return attributes if type(attributes) is dict else {}
 
 
 keep_pickled_names(__name__)

@@ -5,7 +5,9 @@ neither, so the program describes it. Most modules here have a half for the clie
 
     preparation            collects the next four in the client, and applies them in order in a runner
       own_modules          the code of the program's own modules
-      module_state         the program's changes to the data in modules
+      module_state         the attributes of modules, as a runner applies them
+        module_reading     describing them in the program
+        module_reach       which of them a call reaches, and must compare
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
         top_level          what the top of the script did with modules, read from its source
         scope, writes      which values the arguments had then

@@ -1,57 +1,56 @@
-"""Find the changes that a program has made to imported modules, and apply them in a runner.
+"""The state of imported modules as it is sent, and how a runner applies it. `module_reading` is the sending side.
 
-    import rules                     slot ("RATE",) of `rules`
-    rules.RATE = 5
+    rules.RATE = 5                   slot ("RATE",) of `rules`
     rules.register(handler)          slot ("handlers",)
+    rules.tax.__code__ = code        slot ("tax", "__code__")
     json.JSONEncoder.default = f     slot ("JSONEncoder", "default") of `json`
 
-The program cannot know what an import alone would have left in a module, but a runner can. So the program sends the
-data of its own modules, and a runner takes whatever differs from its own. For a library, only the slots that the script
-visibly changes are sent.
+The program cannot know what an import alone would have left in a module, but a runner can. So the program describes
+each attribute, and a runner takes whatever differs from its own. An attribute whose slot is gone is restored.
 
-If a change cannot be sent (an open connection, for example), the module stays as it was imported, except for the
-attributes that the script assigns: half of a change could be worse than none.
+A value that cannot be sent becomes a placeholder. The exception is what a module makes for itself, such as a connection
+that it opens on first use: that stays as it was imported, so that the runner makes its own.
 """
 
 from __future__ import annotations
 
-import abc
-import ast
 import enum
+import functools
 import gc
-import importlib
 import sys
 import types
-from collections.abc import Iterator
-from contextlib import suppress
-from functools import partial
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.shipping import script
-from zcluster.shipping.definitions import UNNAMED, GlobalName
+from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals import merging
-from zcluster.shipping.globals.changes import ChangeDetector, snapshot
-from zcluster.shipping.globals.variables import Variables
-from zcluster.shipping.pickling import rebuild
-from zcluster.shipping.pickling.bytecode import analyze, nested_code
-from zcluster.shipping.pickling.modules import original_name, originals, refilled
-from zcluster.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
-from zcluster.shipping.pickling.placeholders import Unavailable, is_unavailable
-from zcluster.shipping.pickling.plain import TooBig, plain_pickle
-from zcluster.shipping.pickling.rebuild import Reference
-from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen, is_plain_instance
-from zcluster.shipping.script import is_installed
-from zcluster.shipping.setup.own_modules import OwnModule
-
-SLOT_BYTES_MAX: Final = 1 << 20
-"""Larger data is assumed to come from the import, unless there is evidence that the program has put it there."""
-CHANGED_BYTES_MAX: Final = 1 << 30
-_DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
-_CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType, property)
-_CODE_HOLDERS: Final = (*_CODE, classmethod, staticmethod, types.MemberDescriptorType, types.GetSetDescriptorType)
+from zcluster.shipping.pickling import classes, rebuild
+from zcluster.shipping.pickling.modules import MAIN_MODULES, originals, refilled
+from zcluster.shipping.pickling.placeholders import (
+    REMEDY,
+    Unavailable,
+    UnavailableMock,
+    is_unavailable,
+    reason_of,
+    warn,
+)
+from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
 
 SlotPath = tuple[str | int, ...]
 """The way from a module to a value: names of attributes, and indexes of a function's cells."""
+IMPORTED: Final = "<imported>"
+"""The second step of a path into a class whose name the program has given to another object."""
+LAYERS_MAX: Final = 8
+WRAPPERS: Final[Mapping[type, tuple[str, ...]]] = {
+    property: ("fget", "fset", "fdel"),
+    classmethod: ("__func__",),
+    staticmethod: ("__func__",),
+    functools.cached_property: ("func",),
+    functools.singledispatchmethod: ("func",),
+    functools._lru_cache_wrapper: ("__wrapped__",),
+}
+_CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, property)
 
 
 class Action(enum.IntEnum):
@@ -63,25 +62,54 @@ class Action(enum.IntEnum):
     RESTORE = 3  # undo an earlier assignment
     DELETE = 4
     TOO_BIG = 5  # the data is only the length of the value
+    KEEP = 6  # assign, unless its imported object has the same mark; the data may be empty
 
 
 class Slot(NamedTuple):
+    """One value of a module.
+
+    Attributes:
+        assigned: the script assigns it.
+        mark: see `mark_of`. Empty if the value is known not to be the one that the import made.
+        address, serial: both stay the same as long as the value is the same object.
+        lazy: the program's modules assign it themselves, so it stays as imported if it cannot be sent.
+        peers: the names that then stay empty or false with it, such as `ready` beside `connection`.
+        reached: a submitted function uses it.
+    """
+
     action: Action
     data: bytes
-    assigned: bool  # by the script, so it does not depend on the rest of the module
+    assigned: bool
+    mark: str = ""
+    address: int = 0
+    serial: int = 0
+    lazy: bool = False
+    peers: tuple[str, ...] = ()
+    reached: bool = False
+
+    def is_same_object(self, other: Slot | None) -> bool:
+        return other is not None and (other.address, other.serial) == (self.address, self.serial)
 
 
 class ModuleState(NamedTuple):
-    """The slots of one module. `setup`: the top of the script changes the module, as it would in a spawned child."""
+    """The slots of one module.
+
+    Attributes:
+        setup: the top of the script changes the module, as it would in a spawned child.
+        names: all attributes of the module and of its classes. None for a library, and in older recipes of actors.
+    """
 
     slots: dict[SlotPath, Slot]
     setup: bool
+    names: dict[SlotPath, list[str]] | None = None
 
 
 def value_at(module: Any, path: SlotPath) -> Any:
     """Return the value at the end of a path, or ABSENT."""
     value = module
     try:
+        if IMPORTED in path:
+            return value_at(rebuild.original(module.__name__, str(path[0])), path[2:])
         for step in path:
             if isinstance(step, int):
                 value = value.__closure__[step].cell_contents
@@ -95,368 +123,329 @@ def value_at(module: Any, path: SlotPath) -> Any:
 
 
 def is_defined_by_script(value: Any) -> bool:
-    """Return whether the value is a function or class that the script defines."""
+    """Return whether the value is a function or class that a script defines."""
     if type(value) in (classmethod, staticmethod):
         value = value.__func__
     if type(value) is types.FunctionType:
-        return value.__globals__ is vars(sys.modules["__main__"])
-    return issubclass(type(value), type) and value.__module__ == "__main__"
+        return value.__globals__.get("__name__") in MAIN_MODULES
+    return issubclass(type(value), type) and value.__module__ in MAIN_MODULES
 
 
-# -- in the program ----------------------------------------------------------------------------------------------------
-def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalName | None:
-    """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
-    return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
+def layers_of(value: Any, path: SlotPath = ()) -> Iterator[tuple[SlotPath, Any]]:
+    """Yield a value and all that it wraps, such as a decorated function or a property's getter, with their paths."""
+    yield path, value
+    if len(path) < LAYERS_MAX:
+        if type(value) in WRAPPERS:
+            for name in WRAPPERS[type(value)]:
+                if getattr(value, name, None) is not None:
+                    yield from layers_of(getattr(value, name), (*path, name))
+        elif "__wrapped__" in own_attributes(value):
+            yield from layers_of(own_attributes(value)["__wrapped__"], (*path, "__wrapped__"))
 
 
-def _withhold_resource(pickler: Pickler, value: Any) -> Any:
-    """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
-    package = str(type(value).__module__).partition(".")[0]
-    stays = package in ("multiprocessing", "zcluster", "logging")
-    if stays and not isinstance(value, (Contents, Reference, _logger_type())):
-        return Unavailable, (f"a {type(value).__name__} of {package}",)
-    return pickler.reduce(value)
+def mark_of(value: Any) -> str:
+    """Return a text that is equal for the objects that one statement makes in two processes."""
+    marks = []
+    for _, layer in layers_of(value):
+        kind = type(layer)
+        if kind is types.FunctionType:
+            marks.append(f"{layer.__globals__.get('__name__')}:{layer.__qualname__}{layer.__code__.co_freevars}")
+        elif kind is types.ModuleType:
+            marks.append(layer.__name__)
+        elif kind is types.MethodType:
+            marks.append(f"method {mark_of(layer.__func__)}")
+        elif kind is types.BuiltinFunctionType or issubclass(kind, type):
+            marks.append(f"{layer.__module__}:{layer.__qualname__}")
+        else:
+            marks.append(f"a {kind.__module__}.{kind.__qualname__}")
+    return " around ".join(marks)
 
 
-def _logger_type() -> Any:
-    """Return `logging.Logger` if it is loaded. Loggers are pickled by name; `logs` deals with their handlers."""
-    return getattr(sys.modules.get("logging"), "Logger", ())
-
-
-class ModuleDescription:
-    """The slots of one module, and a detector for their changes.
-
-    Args:
-        own: None for a library.
-        assigned: the slots that the script assigns.
-        setup: see `ModuleState`.
-
-    Attributes:
-        named_detector: covers only the slots that the script names, and is cheap enough for every submit.
-        reads: the globals of the script that the slots refer to.
-    """
-
-    def __init__(
-        self, name: str, own: OwnModule | None, assigned: frozenset[SlotPath], setup: bool, variables: Variables
-    ) -> None:
-        self.made_from = (own, assigned, setup)
-        self.state = ModuleState({}, setup or (own is not None and own.outdated))
-        self.detector, self.named_detector = ChangeDetector(), ChangeDetector()
-        self.reads: dict[GlobalName, None] = {}
-        self._name, self._module, self._variables = name, sys.modules[name], variables
-        self._mentioned = script.current().mentioned
-        rebound = {path[-1] for path in script.current().assigned}
-        for path in sorted(assigned, key=str):
-            is_container = type(value_at(self._module, path)) in CONTAINERS
-            in_place = own is None and is_container and path[-1] not in rebound
-            self._add(path, Action.REFILL if in_place else Action.REBIND, CHANGED_BYTES_MAX, assigned=True)
-        if own is not None:
-            self.detector.add_mapping(vars(self._module))
-            for attribute, value in vars(self._module).copy().items():
-                if (attribute[:2] != "__" or attribute == "__version__") and (attribute,) not in assigned:
-                    self._add_global(own, attribute, value)
-
-    def _add_global(self, own: OwnModule, name: str, value: Any) -> None:
-        """Add the slots for one global of an own module: the global itself, or the data in its class or closure."""
-        kind = type(value)
-        rebound = name in own.rebound or (name not in own.defined and "*" not in _star_imports(own))
-        if is_defined_by_script(value) or (own.outdated and _is_lost(own, value)):
-            self._add((name,), Action.REBIND, SLOT_BYTES_MAX, assigned=True)
-        elif kind is types.ModuleType and name not in own.rebound:
-            return
-        elif rebound:
-            if _is_flag_of_outside_work(own, name):
-                self._leave_flag(name, value)
-            else:
-                self._add((name,), Action.REBIND, CHANGED_BYTES_MAX if self.state.setup else SLOT_BYTES_MAX)
-        elif issubclass(kind, type):
-            self._add_class(own, name, value)
-        elif kind is types.FunctionType:
-            self._add_cells(name, value)
-        elif name not in own.per_process and self._variables.exports.own.get(
-            id(value), GlobalName(self._name, name)
-        ) == (
-            self._name,
-            name,
-        ):
-            self._add_data(own, (name,), value)
-
-    def _leave_flag(self, name: str, value: Any) -> None:
-        """Do not send the flag: a runner must do the work itself.
-
-        Unless the top of the script asked for that work, the runner starts from the module as it was imported.
-        """
-        if value and not self.state.setup:
-            self.state.slots[name,] = Slot(Action.REBIND, plain_pickle(Unavailable("work outside the module")), False)
-
-    def _add_class(self, own: OwnModule, name: str, cls: type) -> None:
-        """Add slots for the data and the patched methods of a class that this module defines under this name."""
-        if cls.__module__ != self._name or cls.__qualname__ != name:
-            return
-        if _is_library_class(type(cls)) and type(cls) not in (type, abc.ABCMeta):
-            return
-        self.detector.add_mapping(vars(cls))
-        for attribute, value in vars(cls).copy().items():
-            if (name, attribute) in self.state.slots:
-                continue
-            if is_defined_by_script(value) or (own.outdated and _is_lost(own, value)):
-                self._add((name, attribute), Action.REBIND, SLOT_BYTES_MAX, assigned=True)
-            elif attribute[:2] != "__" and not attribute.startswith(("_abc_", "_field")):
-                self._add_data(own, (name, attribute), value)
-
-    def _add_cells(self, name: str, function: types.FunctionType) -> None:
-        """Add slots for the containers in a function's closure and for its plain attributes: both may be registries."""
-        if function.__globals__ is vars(self._module):
-            for number in range(len(function.__closure__ or ())):
-                if type(value_at(function, (number,))) in CONTAINERS:
-                    self._add((name, number), Action.REFILL, SLOT_BYTES_MAX)
-            for attribute, value in vars(function).items():
-                if type(value) in PLAIN or type(value) in CONTAINERS:
-                    self._add((name, attribute), Action.REFILL, SLOT_BYTES_MAX)
-
-    def _add_data(self, own: OwnModule, path: SlotPath, value: Any) -> None:
-        """Add a slot that refills data in place. Skip a library's object, unless the script's top may change it."""
-        kind = type(value)
-        if kind in _CODE_HOLDERS or issubclass(kind, type) or kind.__module__ == "typing":
-            return
-        if _is_library_class(kind) and kind.__module__ not in _DATA_MODULES and not is_frozen(value):
-            if self.state.setup and len(path) == 1 and kind.__name__ not in script.GENERATORS:
-                self._add(path, Action.REFILL, SLOT_BYTES_MAX, optional=True)
-            return
-        if len(path) == 1 and is_plain_instance(value) and not is_frozen(value):
-            path = (*path, "__dict__")  # so that its parts can refer to the runner's own object
-        self._add(path, Action.REFILL, SLOT_BYTES_MAX)
-        slot = self.state.slots.get(path)
-        if slot is not None and slot.action is Action.TOO_BIG and self.state.setup and _starts_empty(own, str(path[0])):
-            self._add(path, Action.REFILL, CHANGED_BYTES_MAX)
-
-    def _add(self, path: SlotPath, action: Action, limit: int, assigned: bool = False, optional: bool = False) -> None:
-        """Pickle the value at `path` as a slot, and track it for changes.
-
-        A value that cannot be pickled becomes a placeholder or, if it is `optional`, gets no slot.
-        """
-        value = value_at(self._module, path)
-        detector = ChangeDetector()
-        owner = value_at(self._module, path[:-1])
-        if type(owner) is types.ModuleType and path[-1] in vars(owner):
-            detector.add_names(vars(owner), [str(path[-1])], [value])
-        elif value is value_at(self._module, path):  # not a property that makes a new object each time
-            detector.add_part(lambda module: value_at(module, path), self._module, value)
-        try:
-            slot = self._dump(path, value, action, limit, assigned, lenient=not optional)
-            if slot.action <= Action.REBIND and not is_frozen(value):
-                detector.add_snapshot(snapshot(value, self._variables.fingerprint))
-        except TooBig:
-            slot = Slot(Action.TOO_BIG, plain_pickle(_length(value)), assigned)
-        except Exception as error:
-            slot = Slot(action, plain_pickle(Unavailable(f"{type(error).__name__}: {error}")), assigned)
-            if optional:
-                return
-        self.state.slots[path] = slot
-        self.detector.add(detector)
-        if assigned or self._mentioned.issuperset(step for step in path if step != "__dict__"):
-            self.named_detector.add(detector)
-
-    def _dump(self, path: SlotPath, value: Any, action: Action, limit: int, assigned: bool, lenient: bool) -> Slot:
-        """Return the slot for a value. Its action replaces `action` if the value is absent, plain or has a name."""
-        if value is ABSENT:
-            return Slot(Action.DELETE, b"", assigned)
-        if type(value) in PLAIN and sys.getsizeof(value) < limit:
-            return Slot(Action.REBIND, plain_pickle(value), assigned)
-        lost = self.made_from[0] is not None and self.made_from[0].outdated and _is_lost(self.made_from[0], value)
-        if not lost and original_name(value) == (self._name, ".".join(map(str, path))):
-            return Slot(Action.RESTORE, b"", assigned)
-        name = self._variables.exports.name_of(value)
-        if name is None and (assigned or is_defined_by_script(value)):
-            name = self._variables.name_of(value)
-        if name is not None and name != (self._name, path[0]) and not (action is Action.REFILL and assigned):
-            self._read(name)
-            return Slot(Action.REPLACE, plain_pickle(Reference(name)), assigned)
-        by_value = lost or (type(value) is types.FunctionType and original_name(value) is None)
-        root = Contents(value) if type(value) in CONTAINERS else value
-        given = Root(UNNAMED, 1, root) if by_value or not (callable(value) or is_frozen(value)) else None
-        inheritance = self._variables.inheritance
-        is_inherited = inheritance is not None and inheritance.surveying
-        pickler = Pickler(
-            GLOBAL,
-            self._variables.names,
-            root=given,
-            lenient=lenient,
-            bytes_max=limit,
-            inheritance=inheritance,
-            find_name=partial(_name_in_slot, self._variables, assigned),
-            override=_withhold_resource if is_inherited or not assigned else None,
-        )
-        data = pickler.dumps(root)
-        for read in pickler.reads:
-            self._read(read)
-        return Slot(Action.REPLACE if lost else Action.REBIND if by_value else action, data, assigned)
-
-    def _read(self, name: GlobalName) -> None:
-        """Note that a slot refers to a global, if that global is sent by value."""
-        if name.module.startswith("="):
-            self.reads[name] = None
-
-
-def _is_library_class(cls: type) -> bool:
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return cls.__module__ != "__main__" and (not isinstance(file, str) or is_installed(file))
-
-
-def _star_imports(own: OwnModule) -> Iterator[str]:
-    """Yield "*" if the module's top level has a `from ... import *`."""
-    return (constant[0] for constant in own.code.co_consts if constant == ("*",))
-
-
-def _is_lost(own: OwnModule, value: Any) -> bool:
-    """Return whether the value is a function or class of the module that its edited file does not define."""
-    if issubclass(type(value), type):
-        return bool(value.__module__ == own.spec.name and value.__name__ not in own.defined)
-    return any(code not in set(nested_code(own.code)) for code in own.code_in(value))
-
-
-def _is_flag_of_outside_work(own: OwnModule, name: str) -> bool:
-    """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""
-    namespace = vars(own.module)
-    if type(namespace.get(name)) is not bool:
-        return False
-    for code in own.assigning:
-        used = analyze(code)
-        if code is not own.code and name in used.stores and name in used.loads:
-            called = [namespace.get(read) for read in used.loads]
-            if used.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
-                return True
-    return False
-
-
-def _starts_empty(own: OwnModule, name: str) -> bool:
-    """Return whether the module initializes a global with a container literal or a call like `defaultdict(list)`."""
-    initial = own.initial_values().get(name)
-    if isinstance(initial, ast.Call):
-        return not initial.keywords and all(isinstance(argument, ast.Name) for argument in initial.args)
-    return isinstance(initial, ast.Dict | ast.List | ast.Set)
-
-
-def _length(value: Any) -> int | None:
+def length_of(value: Any) -> int | None:
     """Return a rough size; None for a value that says "not loaded yet"."""
     if value is None or value is ABSENT:
         return None
     return len(value) if type(value) in CONTAINERS else -1
 
 
-def importable_objects(modules: dict[str, OwnModule], assigned: dict[str, set[SlotPath]]) -> dict[int, GlobalName]:
-    """Return, by id, the names of the objects that the import of an own module creates."""
-    names: dict[int, GlobalName] = {}
-    for module, own in modules.items():
-        for name, value in vars(own.module).copy().items():
-            created = name in own.defined and name not in own.rebound and (name,) not in assigned.get(module, ())
-            if created and name[:2] != "__" and type(value) not in PLAIN:
-                names.setdefault(id(value), GlobalName(module, name))
-    return names
-
-
 # -- in a runner -------------------------------------------------------------------------------------------------------
-class StateApplier:
-    """Applies the program's slots to the modules of this process.
+class _Assignment(NamedTuple):
+    owner: Any
+    original: Any
+
+
+class ModuleApplier:
+    """Applies the program's slots to one module of this process: `begin` with a state, and then `finish`.
+
+    Args:
+        state: the one that the module has already.
+        claims: for each object here, by `id`, the address of the program's object that it stands for.
 
     Attributes:
-        applied: the slots that were processed last, by module.
         keep_ours: see `merging.merge`.
     """
 
-    def __init__(self) -> None:
-        self.applied: dict[str, dict[SlotPath, Slot]] = {}
+    def __init__(self, name: str, state: ModuleState | None, claims: dict[int, int]) -> None:
+        self.state = state or ModuleState({}, False)
         self.keep_ours = False
+        self._name = name
+        self._module = sys.modules[name]
+        self._claims = claims
+        self._applied = dict(self.state.slots)
+        self._due: dict[SlotPath, Slot] = {}
+        self._assignments: dict[SlotPath, _Assignment] = {}
+        self._imported: dict[SlotPath, dict[str, Any]] = {}  # the attributes of the module and its classes, at first
+        self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
 
-    def assign_constants(self, name: str, state: ModuleState) -> None:
+    def assign_constants(self, state: ModuleState) -> None:
         """Apply the plain values that the script assigns. Modules that are imported next may depend on them."""
         for path, slot in state.slots.items():
             if slot.assigned and slot.action is Action.REBIND and len(path) == 1 and b"\x93" not in slot.data:
                 with suppress(Exception):
                     if type(value := rebuild.load(slot.data)) in PLAIN:
-                        _assign(name, path, value)
+                        self._assign(path, value)
 
-    def apply(self, name: str, state: ModuleState) -> list[str]:
-        """Apply the slots that have changed. Return a description of each that could not be applied."""
-        module = importlib.import_module(name)
-        before = self.applied.get(name, {})
-        self.applied[name] = state.slots
-        changes: list[tuple[SlotPath, Slot, Any]] = []
-        failures: dict[SlotPath, str] = {}
-        for path, slot in state.slots.items():
-            if before.get(path) != slot:
-                try:
-                    changes.append((path, slot, self._new_value(name, path, slot, before.get(path))))
-                except Exception as error:
-                    failures[path] = str(error)
-        whole = all(state.slots[path].assigned for path in failures)
-        for path, slot, value in changes:
-            ours = value_at(module, path)
-            if not (whole or slot.assigned):
-                continue
-            try:
-                if slot.action is Action.REFILL and not _is_inherited(module, path):
-                    value = merging.refill(ours, value)
-                if value is not ours:
-                    _assign(name, path, value)
-                if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
-                    refilled.add(GlobalName(name, str(path[0])))
-            except Exception as error:
-                failures[path] = str(error)
-        return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]
+    def begin(self, state: ModuleState) -> None:
+        """Restore the attributes that the program has given up, and note the slots that have changed."""
+        self.state = state
+        slots = dict.fromkeys(self._deleted(), Slot(Action.DELETE, b"", False)) | state.slots
+        rebound = {path for path, slot in slots.items() if not slot.is_same_object(self._applied.get(path))}
+        rebound |= self._applied.keys() - slots.keys()
+        for path in reversed(list(self._applied)):
+            if path not in slots or any(path[:length] in rebound for length in range(1, len(path))):
+                self._restore(path)
+                self._held_back.pop(path, None)
+                del self._applied[path]
+        self._due = {path: slot for path, slot in slots.items() if self._applied.get(path) != slot}
 
-    def _new_value(self, name: str, path: SlotPath, slot: Slot, previous: Slot | None) -> Any:
-        """Return the value for a slot.
+    def _deleted(self) -> Iterator[SlotPath]:
+        """Yield the attributes that the import has made here, and that the program lacks."""
+        for path, names in (self.state.names or {}).items():
+            if path not in self._imported:
+                self._imported[path] = dict(getattr(self._original(path), "__dict__", {}))
+            for name in self._imported[path].keys() - names:
+                is_submodule = not path and f"{self._name}.{name}" in sys.modules
+                if type(self._imported[path][name]) is types.FunctionType or not (name[:2] == "__" or is_submodule):
+                    yield *path, name
 
-        Raises:
-            Exception: The program's value is not available; the message says why.
-        """
-        ours = value_at(sys.modules[name], path)
+    def finish(self) -> None:
+        """Apply the slots that have changed, first those that may hold others back."""
+        for path in sorted(self._due, key=lambda path: not self._due[path].peers):
+            self.need(path)
+
+    def need(self, path: SlotPath, with_content: bool = True) -> None:
+        """Apply a slot now if it is due, since another pickle refers to its value."""
+        if path:
+            self.need(path[:-1], with_content)
+        slot = self._due.get(path)
+        if slot is None or (not with_content and slot.action is Action.REFILL and self._has_mark(path, slot)):
+            return
+        del self._due[path]
+        previous = self._applied.get(path)
+        self._applied[path] = slot
+        self._held_back.pop(path, None)
+        owner = value_at(self._module, path[:-1])
+        if owner is ABSENT or is_unavailable(owner) or self._is_held_back(path, slot):
+            return
+        try:
+            self._apply(path, slot, previous)
+        except Exception as error:
+            self._fail(path, slot, str(error))
+
+    def _is_held_back(self, path: SlotPath, slot: Slot) -> bool:
+        if slot.assigned or not any(path[-1] in peers for peers in self._held_back.values()):
+            return False
+        ours = self._current(path)
+        return _is_empty(ours) or type(ours) is list
+
+    def _apply(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
+        """Apply one slot. Raise if the program's value is not available."""
         if slot.action is Action.DELETE:
-            return ABSENT
-        if slot.action is Action.RESTORE:
-            return originals.get(GlobalName(name, ".".join(map(str, path))), ours)
+            self._assign(path, ABSENT)
+        elif slot.action is Action.RESTORE:
+            self._restore(path)
+        elif slot.action is Action.TOO_BIG:
+            self._restore(path)
+            if not self._has_mark(path, slot) or length_of(self._current(path)) != rebuild.load(slot.data):
+                raise ValueError(
+                    "it is too large" if slot.reached else "it is large, and no submitted function names it"
+                )
+        elif slot.action is not Action.KEEP:
+            self._apply_data(path, slot, previous)
+        elif not slot.is_same_object(previous) or path in self._assignments or not self._has_mark(path, slot):
+            self._keep(path, slot, previous)
+
+    def _keep(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
+        """Use the imported object, or one that it wraps, if that has the slot's mark. Otherwise use the program's."""
+        ours = self._current(path)
+        if slot.is_same_object(previous) and not is_unavailable(ours) and not _is_empty(ours):
+            return
+        for inner, layer in layers_of(self._original(path)):
+            if mark_of(layer) == slot.mark and self._claim(layer, slot):
+                self._restore(path)
+                if inner:
+                    self._assign(path, layer)
+                return
+        if not slot.data:
+            raise ValueError(f"the program has replaced it with {slot.mark}")
+        self._take(path, slot, rebuild.load(slot.data))
+
+    def _apply_data(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
+        """Merge the program's data with this process's, and keep the object here if it stands for the program's."""
+        has_base = previous is not None and previous.action <= Action.REBIND and not is_unavailable(self._current(path))
+        is_same = has_base and slot.is_same_object(previous)
+        if slot.action is Action.REFILL and not is_same and not self.keep_ours:
+            self._restore(path)
+        ours = self._current(path)
         theirs = rebuild.load(slot.data)
-        if slot.action is Action.TOO_BIG:
-            if _length(ours) != theirs:
-                raise ValueError("it is too large")
-            return ours
-        if slot.action is not Action.REPLACE or is_unavailable(theirs):
-            known = previous is not None and previous.action <= Action.REBIND
-            base = rebuild.load(previous.data) if known and previous is not None else ours
-            theirs = merging.merge(ours, base, theirs, known and self.keep_ours)
-        if theirs is not ours and (reason := _missing_part(theirs)):
-            raise ValueError(reason)
-        return theirs
+        may_be_ours = is_same or ((bool(slot.mark) or not slot.address) and self._claim(ours, slot))
+        if slot.action is Action.REPLACE:
+            may_be_ours = False
+        elif previous is not None and has_base and (is_same or self.keep_ours):
+            theirs = merging.merge(ours, rebuild.load(previous.data), theirs, self.keep_ours)
+        elif may_be_ours or (not _missing_part(theirs) and merging.alike(ours, theirs) and self._claim(ours, slot)):
+            theirs = merging.merge(ours, ours, theirs)
+        if theirs is not ours:
+            in_place = may_be_ours and (slot.action is Action.REFILL or (is_same and bool(slot.address)))
+            self._take(path, slot, theirs, in_place)
+        if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
+            refilled.add(GlobalName(self._name, str(path[0])))
+
+    def _take(self, path: SlotPath, slot: Slot, value: Any, in_place: bool = False) -> None:
+        """Assign the program's value, or refill the object here with it."""
+        ours = self._current(path)
+        reason = _missing_part(value)
+        if reason and self._stays_imported(path, slot):
+            self._fail(path, slot, reason)
+            if not in_place or self._current(path) is not ours:
+                return
+            value = _without_missing(ours, value)
+        if in_place:
+            value = merging.refill(ours, value)
+        if value is not ours:
+            self._assign(path, value)
+
+    def _stays_imported(self, path: SlotPath, slot: Slot) -> bool:
+        """Return whether a value that cannot be sent may be what the module has made for itself."""
+        if slot.lazy or self.state.names is None:
+            return True
+        if path[-1] == "__dict__":
+            return path[:-1] not in self._assignments
+        return self._has_mark(path, slot) or (not slot.data and _is_empty(self._original(path)))
+
+    def _fail(self, path: SlotPath, slot: Slot, reason: str) -> None:
+        """Leave a value as imported, with its peers, or else put a placeholder there."""
+        stays = self._stays_imported(path, slot)
+        if path[-1] == "__dict__":
+            path = path[:-1]
+        subject = ".".join(map(str, (self._name, *path)))
+        if not stays:
+            with suppress(TypeError, AttributeError):  # such as `__code__`, which takes no placeholder
+                self._assign(path, Unavailable(f"{subject} is not available here: {reason}. {REMEDY}"))
+                return
+        self._restore(path)
+        self._held_back[path] = slot.peers
+        if self.state.names is None and not slot.assigned:
+            self._held_back[path] = tuple(str(other[-1]) for other in self.state.slots)
+        is_lost = slot.reached and not slot.lazy and slot.action in (Action.TOO_BIG, Action.KEEP)
+        if is_lost or not stays or (self.state.setup and slot.data):
+            warn(f"the program's change of {subject}", reason)
+
+    def _has_mark(self, path: SlotPath, slot: Slot) -> bool:
+        return self.state.names is None or mark_of(self._original(path)) == slot.mark
+
+    def _claim(self, ours: Any, slot: Slot) -> bool:
+        """Let an object stand for the slot's, unless it stands for another: two names may share it only here."""
+        if not slot.address or type(ours) in PLAIN or ours is ABSENT or not slot.data:
+            return True
+        return self._claims.setdefault(id(ours), slot.address) == slot.address
+
+    def _current(self, path: SlotPath) -> Any:
+        """Return the value at a path, but not one that is inherited or computed by a module's `__getattr__`."""
+        owner = value_at(self._module, path[:-1])
+        if path and path[-1] not in (IMPORTED, "__bases__") and issubclass(type(owner), type | types.ModuleType):
+            return vars(owner).get(path[-1], ABSENT)
+        return value_at(self._module, path)
+
+    def _original(self, path: SlotPath) -> Any:
+        if path in self._assignments:
+            return self._assignments[path].original
+        if path and path[-1] in self._imported.get(path[:-1], ()) and path[:-1] not in self._assignments:
+            return self._imported[path[:-1]][str(path[-1])]
+        return self._current(path)
+
+    def _assign(self, path: SlotPath, value: Any) -> None:
+        assignment = _Assignment(value_at(self._module, path[:-1]), self._current(path))
+        _put(assignment.owner, path[-1], value)
+        self._assignments.setdefault(path, assignment)
+        originals.setdefault(GlobalName(self._name, ".".join(map(str, path))), assignment.original)
+
+    def _restore(self, path: SlotPath) -> None:
+        assignment = self._assignments.pop(path, None)
+        if assignment is not None:
+            _put(assignment.owner, path[-1], assignment.original)
+            originals.pop(GlobalName(self._name, ".".join(map(str, path))), None)
+
+    def has_patches(self) -> bool:
+        return bool(self._assignments) and self.state.names is not None
+
+    @contextmanager
+    def unpatched(self) -> Iterator[None]:
+        """Bring back replaced code and missing values during an import, which the program ran before its patches."""
+        lifted = []
+        for path, (owner, original) in self._assignments.items():
+            value = self._current(path)
+            is_script_setup = self.state.setup and path in self._applied and self._applied[path].assigned
+            if value is ABSENT or is_unavailable(value) or (callable(original) and not is_script_setup):
+                lifted.append((owner, path[-1], original, value))
+        for owner, name, original, _ in lifted:
+            _put(owner, name, original)
+        try:
+            yield
+        finally:
+            for owner, name, _, value in lifted:
+                _put(owner, name, value)
 
 
-def _is_inherited(module: Any, path: SlotPath) -> bool:
-    """Return whether a class has this attribute only from a base, which must not get the content of its subclass."""
-    owner = value_at(module, path[:-1])
-    return isinstance(owner, type) and path[-1] not in vars(owner)
-
-
-def _assign(name: str, path: SlotPath, value: Any) -> None:
-    """Set the value at a module's path, or delete it if ABSENT. The value that it had at first stays in `originals`."""
-    module = sys.modules[name]
-    owner, last = value_at(module, path[:-1]), path[-1]
-    originals.setdefault(GlobalName(name, ".".join(map(str, path))), value_at(module, path))
-    if isinstance(last, int):
-        owner.__closure__[last].cell_contents = value
+def _put(owner: Any, name: str | int, value: Any) -> None:
+    """Set an attribute or a cell, or delete the attribute if the value is ABSENT."""
+    if isinstance(name, int):
+        owner.__closure__[name].cell_contents = value
     elif value is ABSENT:
-        delattr(owner, last)
+        with suppress(AttributeError):
+            delattr(owner, name)
+    elif issubclass(type(owner), type):
+        classes.fill(owner, {name: value}, ())
     else:
-        setattr(owner, last, value)
+        setattr(owner, name, value)
+
+
+def _is_empty(value: Any) -> bool:
+    return value is ABSENT or ((type(value) in PLAIN or issubclass(type(value), dict | list | set)) and not value)
 
 
 def _missing_part(value: Any) -> str:
-    """Return the reason of a placeholder in the value; empty if there is none."""
+    """Return the reason of a placeholder in the value; empty if there is none. That of a mock does not count."""
     seen, todo = set(), [value]
     while todo:
         one = todo.pop()
-        if is_unavailable(one):
-            return repr(one).removeprefix("<not available here: ").removesuffix(">").partition(". Create it")[0]
-        if id(one) not in seen and type(one) not in PLAIN and type(one) not in _CODE and not isinstance(one, type):
+        kind = type(one)
+        if is_unavailable(one) and kind is not UnavailableMock:
+            return reason_of(one).partition(". Create it")[0]
+        if kind not in PLAIN and id(one) not in seen and kind not in _CODE and not issubclass(kind, type):
             seen.add(id(one))
             todo += gc.get_referents(one)
     return ""
+
+
+def _without_missing(ours: Any, theirs: Any) -> Any:
+    """Return the program's entries, except those with placeholders and those that may say that these exist."""
+    if type(ours) is not dict or type(theirs) is not dict:
+        if type(ours) is type(theirs) and is_plain_instance(ours):
+            vars(ours).update(_without_missing(vars(ours), vars(theirs)))
+        return ours
+    usable = {key: value for key, value in theirs.items() if not _missing_part(value)}
+    for key in list(usable):
+        if _is_empty(ours.get(key, usable[key] is not True)):
+            del usable[key]
+    return ours | usable

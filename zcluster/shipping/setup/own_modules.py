@@ -11,24 +11,32 @@ import ast
 import collections
 import functools
 import importlib.util
+import inspect
 import marshal
 import opcode
 import os
 import sys
 import types
+import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from contextlib import AbstractContextManager, nullcontext, suppress
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
-from zcluster.shipping.pickling.bytecode import analyze, nested_code
-from zcluster.shipping.pickling.modules import goes_by_value
-from zcluster.shipping.script import is_installed
+from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, nested_code, uses
+from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
+from zcluster.shipping.pickling.value_types import own_attributes
+from zcluster.shipping.script import is_installed, is_own_file
+from zcluster.shipping.setup.module_state import SlotPath, layers_of
 
 PACKAGE_MODULES_MAX: Final = 300
-"""A package with more loaded modules counts as a library, even if it is installed as editable."""
+"""A package with compiled extensions and more loaded modules is a library, even if it is installed as editable."""
 _STORE_GLOBAL: Final = opcode.opmap["STORE_GLOBAL"]
+_EMPTY_CONTAINERS: Final = [
+    (name,) for name in ("dict", "list", "set", "defaultdict", "OrderedDict", "Counter", "deque")
+]
+_FILLS: Final = frozenset(("add", "append", "extend", "insert", "setdefault", "update"))
 _PER_PROCESS: Final = frozenset(
     """getpid current_process worker_number uuid1 uuid4 urandom token_hex token_bytes token_urlsafe mkdtemp mkstemp
     TemporaryDirectory NamedTemporaryFile random randint getrandbits Random default_rng RandomState""".split()  # noqa: SIM905
@@ -41,38 +49,110 @@ class Source(NamedTuple):
     file: str
     package_path: list[str] | None
     code: bytes
+    reloads: int = 0
 
 
 class OwnModule:
     """A module as the program has loaded it.
 
     Attributes:
-        defined: the names that its top level mentions.
+        is_sent: runners get its code. They read the file if a loader such as pytest's may have changed the code.
+        defined: the names that its top level may assign.
+        classes: the names of its class statements.
         rebound: the globals that its functions assign.
         outdated: its file changed before it was read, so `code` may lack functions that the program has.
     """
 
-    def __init__(self, module: types.ModuleType) -> None:
+    def __init__(self, module: types.ModuleType, reloads: int) -> None:
         assert module.__spec__ is not None
         self.module = module
         self.spec = module.__spec__
         self.file = str(self.spec.origin)
+        self.is_sent = type(self.spec.loader) in (SourceFileLoader, _Loader)
         self.code, self.outdated = self._loaded_code()
         path = vars(module).get("__path__")
-        self.source = Source(self.file, None if path is None else list(path), marshal.dumps(self.code))
+        self.source = Source(self.file, None if path is None else list(path), marshal.dumps(self.code), reloads)
         self.defined = set(self.code.co_names)
-        self.assigning = [code for code in nested_code(self.code) if _STORE_GLOBAL in code.co_code[::2]]
-        functions = [code for code in self.assigning if code is not self.code]
-        self.rebound = {name for code in functions for name in analyze(code).stores}
+        if ("*",) in self.code.co_consts:
+            self.defined.update(vars(module))
+        self._functions = list(nested_code(self.code))[1:]
+        self._codes = set(self._functions if self.is_sent else self._running_code())
+        self.classes = {code.co_qualname for code in self._functions if not code.co_flags & inspect.CO_NEWLOCALS}
+        self.classes &= self.defined
+        assigning = [code for code in self._functions if _STORE_GLOBAL in code.co_code[::2]]
+        self.rebound = {name for code in assigning for name in analyze(code).stores}
+        self._initial: dict[SlotPath, list[tuple[str, ast.expr]]] = {}
+        self._first_ids: dict[SlotPath, dict[str, int]] = {}
+        self._first_objects: dict[tuple[SlotPath, str], weakref.ref[Any] | int] = {}
+
+    # -- what zcluster saw first --------------------------------------------------------------------------------------
+    def changed_names(self, owner: SlotPath, values: dict[str, Any]) -> set[str]:
+        """Return the attributes of the module or of a class that were rebound or added since the first such call."""
+        ids = dict(zip(values, map(id, values.values()), strict=True))
+        first = self._first_ids.setdefault(owner, ids)
+        return {name for name, _ in ids.items() - first.items()}
+
+    def has_changed(self, path: SlotPath, value: Any) -> bool:
+        """Return whether an attribute is among the `changed_names`."""
+        first = self._first_ids.get(path[:-1])
+        return first is not None and first.get(str(path[-1])) != id(value)
+
+    def is_first(self, path: SlotPath, mark: str, value: Any) -> bool:
+        """Return whether no other object with this mark was seen here before, so that the import may have made it."""
+        reference = weakref.ref(value) if type(value).__weakrefoffset__ else id(value)
+        first = self._first_objects.setdefault((path, mark), reference)
+        return first == id(value) if isinstance(first, int) else first() is value
+
+    # -- what its code says -------------------------------------------------------------------------------------------
+    def has_code(self, function: types.FunctionType) -> bool:
+        """Return whether a function has the code that the module's file gives to a function of its name."""
+        return function.__code__.co_qualname == function.__qualname__ and function.__code__ in self._codes
+
+    def users_of(self, name: object) -> list[CodeInfo]:
+        """Return the module's functions that use a name."""
+        functions = [code for code in self._functions if name in code.co_names]
+        return [analyze(code) for code in functions if code.co_flags & inspect.CO_NEWLOCALS]
+
+    def containers_beside(self, path: SlotPath) -> tuple[str, ...]:
+        """Return the global containers that the functions which use an attribute may fill."""
+        fillers = [user for user in self.users_of(path[-1]) if user.names & _FILLS or uses(user.code, "STORE_SUBSCR")]
+        names = {name for user in fillers for name in user.loads}
+        return tuple(sorted(name for name in names if issubclass(type(vars(self.module).get(name)), dict | list | set)))
+
+    def peers_of(self, path: SlotPath) -> tuple[str, ...]:
+        """Return the names that the functions which use an attribute may change."""
+        stored = {name for user in self.users_of(path[-1]) for name in user.stores | user.stored_attributes}
+        return tuple(sorted(stored.union(self.containers_beside(path)) - {path[-1]}))
+
+    def is_flag_of_outside_work(self, path: SlotPath, value: Any) -> bool:
+        """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""
+        if type(value) is not bool or path[0] not in self.rebound:
+            return False
+        for user in self.users_of(path[0]):
+            if path[0] in user.stores and path[0] in user.loads:
+                called = map(vars(self.module).get, user.loads)
+                if user.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
+                    return True
+        return False
+
+    def starts_empty(self, path: SlotPath) -> bool:
+        """Return whether the import gives an attribute only literals, or a value like `defaultdict(list)`."""
+        body = self.tree.body
+        for name in path[:-1]:
+            body = next((node.body for node in body if isinstance(node, ast.ClassDef) and node.name == name), [])
+        if path[:-1] not in self._initial:
+            self._initial[path[:-1]] = list(script.assignments(script.unguarded(body)))
+        values = [value for name, value in self._initial[path[:-1]] if name == path[-1]]
+        return bool(values) and all(map(_is_empty_or_literal, values))
 
     def _loaded_code(self) -> tuple[types.CodeType, bool]:
         """Return the module's code as it was imported, and whether only code that differs from it could be found.
 
         If the file may have been edited, the source and then the cached bytecode are compared with the live functions.
         """
-        loader: Any = self.spec.loader
+        loader: Any = self.spec.loader if self.is_sent else SourceFileLoader(self.spec.name, self.file)
         with suppress(OSError, SyntaxError, ValueError):
-            if type(loader) is _Loader or not script.may_be_edited(self.file):
+            if not self.is_sent or type(loader) is _Loader or not script.may_be_edited(self.file):
                 return loader.get_code(self.spec.name), False
         candidates = []
         with suppress(OSError, SyntaxError, ValueError):
@@ -89,14 +169,9 @@ class OwnModule:
         for cls in [value for value in values if issubclass(type(value), type)]:
             values += vars(cls).values()
         for value in values:
-            yield from self.code_in(value)
-
-    def code_in(self, value: Any) -> Iterator[types.CodeType]:
-        """Yield the code from this module's file in a function, which may be decorated."""
-        for _ in range(4):
-            if type(value) is types.FunctionType and value.__code__.co_filename == self.file:
-                yield value.__code__
-            value = _unwrapped(value)
+            for _, layer in layers_of(value):
+                if type(layer) is types.FunctionType and layer.__code__.co_filename == self.file:
+                    yield layer.__code__
 
     @functools.cached_property
     def tree(self) -> ast.Module:
@@ -123,11 +198,31 @@ class OwnModule:
         return names
 
 
-def _unwrapped(value: Any) -> Any:
-    if type(value) is property:
-        return value.fget
-    wrappers = (types.FunctionType, classmethod, staticmethod, functools._lru_cache_wrapper)
-    return getattr(value, "__wrapped__", None) if type(value) in wrappers else None
+def _is_empty_or_literal(value: ast.expr) -> bool:
+    if isinstance(value, ast.Call):
+        return script.path_of(value.func)[-1:] in _EMPTY_CONTAINERS
+    return isinstance(value, ast.Constant | ast.Dict | ast.List | ast.Set)
+
+
+def is_own_function(value: Any) -> bool:
+    """Return whether the value is a function that the user wrote, and no library or `dataclass` has generated."""
+    if type(value) is not types.FunctionType or "__create_fn__" in value.__code__.co_qualname:
+        return False
+    if value.__globals__.get("__name__") in MAIN_MODULES:
+        return True
+    return is_own_file(value.__globals__) and not value.__code__.co_filename.startswith("<attrs")
+
+
+def defines_class(cls: type) -> bool:
+    """Return whether an own module has a class statement with this name, which may have run again since."""
+    return cls.__module__ in _known and cls.__qualname__ in _known[cls.__module__].classes
+
+
+def assigns(path: SlotPath) -> bool:
+    """Return whether functions of the own modules may assign an attribute or a cell of this name."""
+    name = path[-1]
+    users = (user for own in list(_known.values()) if own.is_sent for user in own.users_of(name))
+    return isinstance(name, int) or any(name in user.stores or name in user.stored_attributes for user in users)
 
 
 class _Reloads:
@@ -145,30 +240,44 @@ reloads: Final = _Reloads()
 _known: Final[dict[str, OwnModule]] = {}
 
 
-def current() -> dict[str, OwnModule]:
-    """Return the program's own modules, in the order in which their imports finished."""
-    modules = {name: module for name, module in sys.modules.copy().items() if _is_own(name, module)}
-    sizes = collections.Counter(name.partition(".")[0] for name in modules)
-    own = {}
-    for name, module in modules.items():
-        if sizes[name.partition(".")[0]] <= PACKAGE_MODULES_MAX:
-            known = _known.get(name)
-            if known is None or known.spec is not module.__spec__:
-                _known[name] = OwnModule(module)
-                if known is not None and known.code == _known[name].code:
-                    _known[name].source = known.source
-            own[name] = _known[name]
-    if own and reloads not in sys.meta_path:
-        sys.meta_path.insert(0, reloads)
+def loaded() -> dict[str, types.ModuleType]:
+    """Return the modules from the user's source files, in the order in which their imports finished."""
+    modules = sys.modules.copy()
+    own = {name: module for name, module in modules.items() if _is_own(name, module)}
+    for package, size in collections.Counter(name.partition(".")[0] for name in own).items():
+        if size > PACKAGE_MODULES_MAX:
+            members = {name for name in modules if name.partition(".")[0] == package}
+            if any(type(own_attributes(modules[name]).get("__loader__")) is ExtensionFileLoader for name in members):
+                own = {name: module for name, module in own.items() if name not in members}
     return own
+
+
+def current(modules: dict[str, types.ModuleType] | None = None) -> dict[str, OwnModule]:
+    """Return those of the `loaded` modules whose code is sent."""
+    modules = loaded() if modules is None else modules
+    sent = [
+        name for name, module in modules.items() if type(vars(module)["__spec__"].loader) in (SourceFileLoader, _Loader)
+    ]
+    return {name: read(name, modules[name]) for name in sent}
+
+
+def read(name: str, module: types.ModuleType) -> OwnModule:
+    """Return one of the `loaded` modules, which is read again only after a reload."""
+    known = _known.get(name)
+    if known is None or known.spec is not module.__spec__:
+        _known[name] = OwnModule(module, 0 if known is None else known.source.reloads + 1)
+    if reloads not in sys.meta_path:
+        sys.meta_path.insert(0, reloads)
+    return _known[name]
 
 
 def _is_own(name: str, module: Any) -> bool:
     """Return whether a module is fully imported from a source file of the user, and is not sent by value."""
     spec = vars(module).get("__spec__") if type(module) is types.ModuleType else None
-    if spec is None or type(getattr(spec, "loader", None)) not in (SourceFileLoader, _Loader) or spec.name != name:
+    origin = getattr(spec, "origin", None)
+    if not isinstance(origin, str) or not origin.endswith(".py") or is_installed(origin):
         return False
-    if is_installed(spec.origin) or name in ("sitecustomize", "usercustomize"):
+    if getattr(spec, "name", None) != name or name in ("sitecustomize", "usercustomize"):
         return False
     return not getattr(spec, "_initializing", False) and not goes_by_value(name)
 
@@ -187,7 +296,8 @@ class _Loader(SourceFileLoader):
     def exec_module(self, module: types.ModuleType) -> None:
         self._importer.depth += 1
         try:
-            exec(self.get_code(self.name), vars(module))
+            with self._importer.around_import(self.name):
+                exec(self.get_code(self.name), vars(module))
         finally:
             self._importer.depth -= 1
         self._importer.on_import(self.name)
@@ -199,11 +309,13 @@ class Importer:
     Attributes:
         depth: how many of them are being imported at this moment.
         on_import: called with the name of each module after its code has run.
+        around_import: gives the context in which that code runs.
     """
 
     def __init__(self, on_import: Callable[[str], None]) -> None:
         self.depth = 0
         self.on_import = on_import
+        self.around_import: Callable[[str], AbstractContextManager[object]] = nullcontext
         self._sources: dict[str, Source] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -228,7 +340,7 @@ class Importer:
         if sources and self not in sys.meta_path:
             sys.meta_path.insert(0, self)
         for name, source in sources.items():
-            outdated = before[name].code != source.code if name in before else source.file in changed_files
+            outdated = before[name] != source if name in before else source.file in changed_files
             if outdated and name in sys.modules:
                 module = sys.modules[name]
                 loader = _Loader(name, source, self)
@@ -238,12 +350,14 @@ class Importer:
 
 def _inherited_sources() -> dict[str, Source]:
     """Return the sources of the modules that this process has from a fork of the program, if any."""
-    return {name: known.source for name, known in _known.items()}
+    return {name: known.source for name, known in _known.items() if known.is_sent}
 
 
 def _is_sent(module: Any) -> bool:
     """Return whether this process has the module's code from its program."""
-    return type(getattr(module, "__loader__", None)) is _Loader or getattr(module, "__name__", "") in _known
+    return type(getattr(module, "__loader__", None)) is _Loader or getattr(
+        _known.get(getattr(module, "__name__", "")), "is_sent", False
+    )
 
 
 class _ImportedFile(NamedTuple):

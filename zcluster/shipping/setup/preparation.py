@@ -3,8 +3,9 @@
 A runner applies it in this order: the code of the program's own modules, the settings that imports depend on, the steps
 at the top of the script, the other settings, and the changes to modules.
 
-Reading the whole set-up takes milliseconds, so that is done only when a pool is opened, when a function is submitted
-for the first time, and after a reload. Module attributes that the script names are also compared at every submit.
+Each submit compares the settings, and the attributes of modules that its call reaches (`SetupDescriber.follow`).
+Reading the whole set-up takes milliseconds, so that is done only when one of those has changed, when a pool is opened,
+when a function is submitted for the first time, and after a reload.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from __future__ import annotations
 import importlib
 import os
 import pickle
+import re
 import sys
 import types
 import weakref
-from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -25,12 +28,14 @@ from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, UnpackedDef
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling import rebuild
-from zcluster.shipping.pickling.modules import goes_by_value, replaced
+from zcluster.shipping.pickling.modules import goes_by_value, is_library, replaced
 from zcluster.shipping.pickling.pickler import GLOBAL, Pickler
-from zcluster.shipping.pickling.placeholders import Unavailable, warn
+from zcluster.shipping.pickling.placeholders import Unavailable, is_mock, warn
 from zcluster.shipping.pickling.plain import Evaluated, plain_pickle
 from zcluster.shipping.setup import module_state, own_modules, replay, settings
-from zcluster.shipping.setup.module_state import ModuleDescription, ModuleState, SlotPath
+from zcluster.shipping.setup.module_reach import Reached
+from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
+from zcluster.shipping.setup.module_state import ModuleApplier, ModuleState, SlotPath
 from zcluster.shipping.setup.replay import Step
 from zcluster.shipping.setup.replay_plan import Plan, is_copied
 from zcluster.tasks.protocol import Definition
@@ -39,7 +44,12 @@ if TYPE_CHECKING:
     from zcluster.shipping.globals.inherited import Inheritance
 
 _THREAD_LIMITERS: Final = frozenset(("threadpool_limits", "ThreadpoolController"))
-_SETTINGS_OF: Final = {"pandas": "pandas options", "matplotlib": "Matplotlib settings"}
+REACHED_MAX: Final = 256
+CHANGED_MODULES_MAX: Final = 32
+"""So many changed modules are sent as definitions of their own. Beyond that, all modules become one again."""
+PACKAGES_SEARCHED_MAX: Final = 20
+_WORD: Final = re.compile(rb"\x8c.([\w.\x80-\xff]+?)\x94", re.DOTALL)
+"""A short string in a pickle that may be the name of a module, a class or a function."""
 
 
 class Baseline(NamedTuple):
@@ -57,15 +67,19 @@ _baselines: Final[weakref.WeakKeyDictionary[Inheritance, Baseline]] = weakref.We
 class SetupDescriber:
     """Keeps the definitions of one program's set-up current.
 
+    Args:
+        on_change: called when what `follow` has returned is no longer valid.
+
     Attributes:
         definitions: belong in every context.
         reads: the globals of the script that those refer to.
-        detector: detects the changes that every submit must check for.
+        detector: for reloads, and for the attributes that the script names.
+        probe: for changes of the settings.
         reflective: one of the program's modules refers to `__main__`.
         pools: how many pools the program has opened.
     """
 
-    def __init__(self, variables: Variables, seeds: bool) -> None:
+    def __init__(self, variables: Variables, seeds: bool, on_change: Callable[[], None]) -> None:
         self.definitions: list[Definition] = []
         self.reads: tuple[GlobalName, ...] = ()
         self.detector = ChangeDetector()
@@ -73,6 +87,15 @@ class SetupDescriber:
         self.pools = 0
         self._variables = variables
         self._seeds = seeds
+        self._on_change = on_change
+        self._loaded: dict[str, types.ModuleType] = {}
+        self._loaded_count = 0  # the length of `sys.modules` at that time
+        self._packages: set[bytes] = set()
+        self._reached: dict[frozenset[object], tuple[ChangeDetector, list[Any]]] = {}  # the list keeps the ids valid
+        self._patched: dict[str, set[SlotPath]] = {}  # the attributes of libraries that `follow` has found patched
+        self._parts: dict[str, tuple[dict[str, Any], Definition]] = {}
+        self.probe = settings.Probe(settings.SETTINGS | settings.REGISTRIES)
+        self._interpreter_probe = settings.Probe(("recursion limit", "integer digits", "locale"))
         self._modules: dict[str, ModuleDescription] = {}
         self._assigned: dict[str, set[SlotPath]] = {}
         self._plan: Plan | None = None
@@ -90,58 +113,160 @@ class SetupDescriber:
         self._inherited = Baseline({step[:3] for step in self._steps}, self._settings, states)
         _baselines[inheritance] = self._inherited
 
-    def unchanged(self) -> bool:
-        return self.detector.unchanged() and self.detector.big_unchanged()
+    def forget(self, gone: Container[str] = ()) -> None:
+        """Drop what only earlier pools have needed, and all that refers to the modules that are `gone`."""
+        self._planned_for = None if gone else self._planned_for
+        self._patched.clear()
+        for name, described in list(self._modules.items()):
+            is_adopted = described.own is not None and not described.own.is_sent
+            if is_adopted or any(read.module in gone for read in described.reads):
+                del self._modules[name]
+        self._reached.clear()
 
     def refresh(self) -> None:
         """Read the whole set-up, and bring the attributes up to date."""
         detector = ChangeDetector()
         detector.add_part(attrgetter("count"), own_modules.reloads, own_modules.reloads.count)
-        own = own_modules.current()
+        self._find_modules()
+        own = own_modules.current(self._loaded)
         before = self._plan
         plan = self._current_plan(own)
-        self._find_assigned(plan, own)
-        self._variables.exports.scan(set(own))
-        self._variables.exports.own = module_state.importable_objects(own, self._assigned)
+        self._find_assigned(plan, self._loaded)
+        self._variables.exports.scan(set(self._loaded))
+        self._describe_modules(own)
         if plan is not None and plan is not before:
             self._take_steps(plan, own)
-        self._describe_modules(own, plan)
         self._read_settings(plan)
-        main = sys.modules["__main__"]
-        self.reflective = any(vars(one.module).get("__main__") is main for one in own.values())
-        named = {name for name, described in self._modules.items() if described.named_detector}
-        for name in named:
-            detector.add(self._modules[name].named_detector)
-        if own or named:
-            self.detector = detector
+        self.reflective = any(type(vars(one.module).get("__main__")) is types.ModuleType for one in own.values())
+        mentioned = script.current().mentioned
+        for described in self._modules.values():
+            described.watch(mentioned, detector)
+        self.detector = detector
+        self._define()
+        self._on_change()
+
+    def _find_modules(self) -> None:
+        self._loaded_count = len(sys.modules)
+        self._loaded = own_modules.loaded()
+        self._packages = {name.partition(".")[0].encode() for name in self._loaded}
+
+    # -- what a call reaches ------------------------------------------------------------------------------------------
+    def follow(self, code: list[Any], with_settings: bool) -> ChangeDetector:
+        """Bring all that this code reaches up to date, and return a detector for its next change. See `Reached`."""
+        key = frozenset([with_settings, *map(key_of, code)])
+        detector = self._reached[key][0] if key in self._reached else self._search(code, with_settings)
+        if not detector.all_unchanged():
+            self.refresh()
+            detector = self._search(code, with_settings)
+        if len(self._reached) >= REACHED_MAX:
+            self._reached.clear()
+        if key not in self._reached or self._reached[key][0] is not detector:
+            kept = [one.__code__ for one in code if type(one) is types.FunctionType]
+            self._reached[key] = detector, [*kept, *filterfalse(_is_made_often, code)]
+        return detector
+
+    def follow_all(self) -> None:
+        """Bring up to date what any earlier call has reached, since its result may be an object of any of it."""
+        if not all(detector.all_unchanged() for detector, _ in self._reached.values()):
+            self.refresh()
+
+    def _search(self, code: list[Any], with_settings: bool) -> ChangeDetector:
+        if self._loaded_count != len(sys.modules):
+            self._find_modules()
+        reached = Reached(code, self._description_of)
+        has_patches = [self._take_patch(name, value) for name, value in reached.patches.items()]
+        if any(has_patches):
+            self.refresh()
+        self._define()
+        detector = reached.detector
+        if reached.any_module:
+            detector.add_length(sys.modules)
+        for described in self._modules.values():
+            if reached.any_module or (described.own is None and reached.uses_libraries):
+                detector.add(described.detector)
+        if with_settings and reached.uses_libraries:
+            detector.add_part(settings.Probe.unchanged, self.probe, True)
+        elif with_settings and reached.uses_names:
+            detector.add_part(settings.Probe.unchanged, self._interpreter_probe, True)
+        return detector
+
+    def _description_of(self, name: str) -> ModuleDescription | None:
+        """Return the description of an own module. One whose code is not sent gets it when it is first reached."""
+        if name not in self._loaded:
+            return None
+        if name not in self._modules or self._modules[name].module is not self._loaded[name]:
+            self._modules[name] = ModuleDescription(name, own_modules.read(name, self._loaded[name]), self._variables)
+            self._describe_modules(own_modules.current(self._loaded))
+        return self._modules[name]
+
+    def _take_patch(self, name: GlobalName, value: Any) -> bool:
+        """Send a patch of a library, and return whether it is new. Warn if runners need the real thing themselves."""
+        path = tuple(name.variable.split("."))
+        if path in self._assigned_in(name.module) or not is_copied(*name):
+            return False
+        if not is_mock(value) and not is_fake(value):
+            origin = self._modules.get(str(value.__globals__.get("__name__")))
+            if origin is not None and origin.own is not None and origin.own.is_sent:
+                return False  # the module's import, or one of its functions, makes this patch in a runner
+        if is_library(name.module) and not is_fake(value):
+            self._patched.setdefault(name.module, set()).add(path)
+            replaced.add(name)
+            return True
+        subject = ".".join(name)
+        is_repeated = self._inherited is not None or any("patch" in step.text for step in self._steps if step.data)
+        if (0, subject) not in self._warned and not is_repeated:
+            self._warned.add((0, subject))
+            warn(f"the patch of {subject}")
+        return False
+
+    def names_in(self, data: bytes) -> list[GlobalName]:
+        """Return the functions and classes of own modules that a standard pickle may name."""
+        if self._loaded_count != len(sys.modules):
+            self._find_modules()
+        loaded, packages = self._loaded, self._packages
+        if len(packages) <= PACKAGES_SEARCHED_MAX and not any(data.find(name) >= 0 for name in packages):
+            return []
+        words = {word.decode(errors="replace") for word in set(_WORD.findall(data))}
+        firsts = {word.partition(".")[0] for word in words}
+        names = []
+        for module in loaded.keys() & words:
+            namespace = vars(loaded[module])
+            names += [GlobalName(module, name) for name in namespace.keys() & firsts if callable(namespace[name])]
+        return names
+
+    # -- definitions --------------------------------------------------------------------------------------------------
+    def _define(self) -> None:
+        """Make a definition of each part of the set-up. An unchanged part keeps its own, so it is not sent again."""
         baseline = self._inherited or Baseline(set(), {}, {})
         steps = [step for step in self._steps if step[:3] not in baseline.steps]
-        states = {
-            name: described.state
-            for name, described in self._modules.items()
-            if described.state.slots and (name not in baseline.states or described.state != baseline.states[name])
+        states = {name: one.state for name, one in self._modules.items() if one.state is not baseline.states.get(name)}
+        common = self._parts["states"][0]["states"] if self._parts else states
+        changed = {name: state for name, state in states.items() if state is not common.get(name)}
+        if len(changed) > CHANGED_MODULES_MAX or common.keys() - states.keys():
+            common, changed = states, {}
+        parts: dict[str, dict[str, Any]] = {
+            "sources": {
+                "sources": {name: one.own.source for name, one in self._modules.items() if one.own and one.own.is_sent}
+            },
+            "states": {"states": common},
+            "settings": {"steps": steps, "settings": self._settings, "pools": self.pools},
+            **{f"state of {name}": {"states": {name: state}} for name, state in changed.items()},
         }
-        reads = list(self._read_by_settings)
-        for step in steps:
-            reads += step.reads
+        known, self._parts = self._parts, {}
+        for title, part in parts.items():
+            if title in known and known[title][0] == part:
+                self._parts[title] = part, known[title][1]
+            else:
+                blob = pack(Kind.SETUP, UNNAMED, plain_pickle(part))
+                self._parts[title] = part, Definition(self._variables.key(), blob, "set-up")
+        reads = [*self._read_by_settings, *(read for step in steps for read in step.reads)]
         for name in states:
             reads += self._modules[name].reads
         self.reads = tuple(dict.fromkeys(reads))
-        parts = [
-            {"sources": {name: one.source for name, one in own.items()}},
-            {"steps": steps, "states": {name: state for name, state in states.items() if name not in named}},
-            {"states": {name: states[name] for name in states if name in named}},
-            {"settings": self._settings, "pools": self.pools},
-        ]
-        self._define([plain_pickle(part) for part in parts])
-
-    def _define(self, parts: list[bytes]) -> None:
-        """Make a definition of each part. An unchanged part keeps its definition, so it is not sent again."""
-        known = {definition.blob: definition for definition in self.definitions}
-        blobs = [pack(Kind.SETUP, UNNAMED, part) for part in parts]
-        made = [known.get(blob) or Definition(self._variables.key(), blob, "set-up") for blob in blobs]
-        if any(definition.blob not in known for definition in made):
-            self.definitions = made
+        definitions = [definition for _, definition in self._parts.values()]
+        if definitions != self.definitions:
+            self.definitions = definitions
+            self._on_change()
 
     def _current_plan(self, own: dict[str, own_modules.OwnModule]) -> Plan | None:
         """Return the plan for the statements that have run so far; None inside a runner, which has no script."""
@@ -154,7 +279,7 @@ class SetupDescriber:
         line = source.current_line()
         begun = sum(statement.lineno < line for statement in source.body)
         ended = sum((statement.end_lineno or 0) < line for statement in source.body)
-        moment = (begun + ended, list(own.values()))
+        moment = (source, begun + ended, list(own.values()))
         if moment != self._planned_for:
             if source.edited and self._plan is None:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
@@ -177,7 +302,7 @@ class SetupDescriber:
             if step[:2] not in self._warned:
                 self._warned.add(step[:2])
                 if inheritance is None or not inheritance.surveying:
-                    warn(f"any state that `{step.text}` leaves in its library", reason, step.line)
+                    warn(f"the state that `{step.text}` leaves in its library", reason, step.line, is_certain=False)
 
     def _dump(self, value: Any) -> tuple[bytes, tuple[GlobalName, ...]]:
         """Return a value's pickle and the globals that it refers to. If pickling fails, loading the result does."""
@@ -200,42 +325,51 @@ class SetupDescriber:
                     if attribute != "_" and module_state.is_defined_by_script(value) and is_copied(name, attribute):
                         self._assigned.setdefault(name, set()).add((attribute,))
         for name, paths in self._assigned.items():
-            replaced.update(GlobalName(name, ".".join(map(str, path))) for path in paths)
+            if name not in own:
+                replaced.update(GlobalName(name, ".".join(map(str, path))) for path in paths)
 
-    def _describe_modules(self, own: dict[str, own_modules.OwnModule], plan: Plan | None) -> None:
-        """Describe the data of the own modules and of those that the script assigns to, unless it is unchanged."""
-        modules = {}
-        for name in dict.fromkeys([*own, *filter(sys.modules.__contains__, self._assigned)]):
-            made_from = (
-                own.get(name),
-                frozenset(self._assigned.get(name, ())),
-                plan is not None and name in plan.setup,
-            )
-            known = self._modules.get(name)
-            if (
-                known is None
-                or known.made_from != made_from
-                or not (known.detector.unchanged() and known.detector.big_unchanged())
-            ):
-                known = ModuleDescription(name, *made_from, self._variables)
-            modules[name] = known
-        self._modules = modules
+    def _assigned_in(self, module: str) -> frozenset[SlotPath]:
+        return frozenset((*self._assigned.get(module, ()), *self._patched.get(module, ())))
+
+    def _describe_modules(self, own: dict[str, own_modules.OwnModule]) -> None:
+        """Describe the own modules and the libraries that the program assigns to, unless they are unchanged."""
+        before, self._modules = self._modules, {}
+        adopted = [name for name in before if name in self._loaded]
+        for name in dict.fromkeys([*own, *adopted, *filter(sys.modules.__contains__, self._assigned | self._patched)]):
+            module = own_modules.read(name, self._loaded[name]) if name in self._loaded else None
+            is_known = name in before and before[name].own is module
+            self._modules[name] = before[name] if is_known else ModuleDescription(name, module, self._variables)
+        setup = self._plan.setup if self._plan else ()
+        outdated = {
+            name: described
+            for name, described in self._modules.items()
+            if not described.is_current(self._assigned_in(name), name in setup)
+        }
+        if outdated or before.keys() != self._modules.keys():
+            self._reached.clear()
+            self._variables.exports.keep_only(self._modules)
+        for name, described in outdated.items():
+            described.export(self._assigned_in(name))
+        for name, described in outdated.items():
+            described.read(self._assigned_in(name), name in setup)
 
     def _read_settings(self, plan: Plan | None) -> None:
         """Pickle the settings that differ from their defaults, or did so earlier. Costly ones are read on request."""
         requested = set(_received_settings if plan is None else plan.copied)
         if "register_error" in script.current().mentioned:
             requested.add("codec error handler")
-        if not _THREAD_LIMITERS.isdisjoint([*script.current().mentioned, *vars(sys.modules["__main__"]).copy()]):
+        namespaces = [script.current().mentioned, *map(vars, [sys.modules["__main__"], *self._loaded.values()])]
+        if any(name in names for name in _THREAD_LIMITERS for names in namespaces):
             requested.add("thread limits")
         # The first reading stays, so that later draws in the program reseed no runner.
         seed = self._settings.get("NumPy seed")
         if plan is not None and plan.seeds_numpy and seed is None:
             requested.add("NumPy seed")
         called = {call.use.target.module.partition(".")[0] for call in (plan.calls.values() if plan else ())}
-        for package, name in _SETTINGS_OF.items():
-            if package in called or (plan is None and package in sys.modules):
-                requested.add(name)
+        if plan is None or "matplotlib" in called:
+            requested.add("Matplotlib backend")
+        self.probe.look(requested)
+        self._interpreter_probe.look(requested)
         values = settings.read(requested).items()
         dumped = {
             name: self._dump(one)
@@ -249,6 +383,20 @@ class SetupDescriber:
             self._settings[name] = data
         if seed:
             self._settings["NumPy seed"] = seed
+
+
+def key_of(code: Any) -> object:
+    """Return a key for an item of `Pickler.code`. Items with equal keys reach the same names."""
+    if type(code) is GlobalName:
+        return code
+    if _is_made_often(code):
+        return id(code.__code__)
+    return (id(code), id(code.__code__)) if type(code) is types.FunctionType else id(code)
+
+
+def _is_made_often(value: Any) -> bool:
+    """Return whether the value is a closure or a lambda, which its code stands for. It may hold much data."""
+    return type(value) is types.FunctionType and "<" in value.__qualname__
 
 
 def _main_values() -> list[Any]:
@@ -272,11 +420,14 @@ class SetupApplier:
 
     Attributes:
         pools: see `SetupDescriber`.
+        keep_ours: see `merging.merge`.
     """
 
     def __init__(self, is_binding: Callable[[], bool], inheritance: Inheritance | None) -> None:
         self.pools = 0
-        self.states = module_state.StateApplier()
+        self.keep_ours = False
+        self._modules: dict[str, ModuleApplier] = {}
+        self._claims: dict[int, int] = {}
         self._is_binding = is_binding
         self._importer = own_modules.Importer(self._imported)
         self._parts: dict[bytes, dict[str, Any]] = {}
@@ -286,7 +437,12 @@ class SetupApplier:
         self._inherited = Baseline(set(), {}, {}) if inheritance is None else _baselines[inheritance]
         self._done = set(self._inherited.steps)
         self._settings = dict(self._inherited.settings)
-        self.states.applied = {name: state.slots for name, state in self._inherited.states.items()}
+        self._first_settings: dict[str, Any] = {}
+        self._replaying = False
+        self._importer.around_import = self._importing
+        rebuild.need_attribute = self._need_attribute
+        for name, state in self._inherited.states.items():
+            self._modules[name] = ModuleApplier(name, state, self._claims)
 
     def read(self, definitions: list[UnpackedDefinition]) -> bool:
         """Load the set-up of a context. Return whether it differs from the last one, so that `apply` is needed."""
@@ -318,10 +474,11 @@ class SetupApplier:
             RuntimeWarning: If the program turns warnings into errors.
         """
         self._own = self._gather("sources")
+        _received_states.update(dict.fromkeys(_received_states, ModuleState({}, False)))
         _received_states.update({**self._inherited.states, **self._gather("states")})
         _received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
         _received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
-        self._busy = True
+        self._replaying = True
         try:
             real = (
                 {os.path.realpath(source.file): source.file for source in self._own.values()} if changed_files else {}
@@ -329,16 +486,18 @@ class SetupApplier:
             self._importer.use(self._own, [real[file] for file in changed_files if file in real])
             self._write_settings(early=True)
             for name, state in _received_states.items():
-                if name not in self._own and name in sys.modules and name not in self.states.applied:
-                    self.states.assign_constants(name, state)
+                if name not in self._own and name in sys.modules and name not in self._modules:
+                    self._applier(name).assign_constants(state)
             for step in _received_steps:
                 if step[:3] not in self._done:
                     self._done.add(step[:3])
                     self._run(step)
             self._write_settings(early=False)
         finally:
-            self._busy = False
-        self._pending.update((name, None) for name in _received_states if name in sys.modules or name not in self._own)
+            self._replaying = False
+        for name, state in _received_states.items():
+            if name in sys.modules or (name not in self._own and (state.slots or state.names)):
+                self._pending[name] = None
         self.settle()
 
     def _run(self, step: Step) -> None:
@@ -356,38 +515,71 @@ class SetupApplier:
 
     def _write_settings(self, early: bool) -> None:
         """Apply the changed settings that belong before the script's steps (`early`), or after them."""
-        for name, data in self._gather("settings").items():
+        wanted = self._gather("settings")
+        for name in self._first_settings.keys() - wanted.keys():  # for a task that was submitted before the change
+            settings.write(name, self._first_settings.pop(name))
+            self._settings.pop(name, None)
+        for name, data in wanted.items():
             phases = settings.phases(name)
             if early in phases and self._settings.get(name) != data:
                 if early == phases[-1]:
                     self._settings[name] = data
                 try:
+                    if name in settings.DEFAULTS and name not in self._first_settings:
+                        self._first_settings[name] = settings.read_one(name)
                     settings.write(name, rebuild.load(data))
                 except Exception as error:
                     warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
 
+    def _applier(self, name: str) -> ModuleApplier:
+        importlib.import_module(name)
+        if name not in self._modules:
+            self._modules[name] = ModuleApplier(name, None, self._claims)
+        self._modules[name].keep_ours = self.keep_ours
+        return self._modules[name]
+
+    @contextmanager
+    def _importing(self, name: str) -> Iterator[None]:
+        """Run the code of an own module without the patches that came after its import in the program."""
+        if name in self._modules:  # a reload
+            self._modules.pop(name).begin(ModuleState({}, False))
+            self._claims.clear()
+        with ExitStack() as stack:
+            for applier in self._modules.values() if self._importer.depth == 1 else ():
+                if applier.has_patches():
+                    stack.enter_context(applier.unpatched())
+            yield
+
     def _imported(self, name: str) -> None:
         """Apply the program's changes to an own module. The importer calls this after it has run the module."""
-        self.states.applied.pop(name, None)
         if name in _received_states:
-            self.states.assign_constants(name, _received_states[name])
+            self._modules[name] = ModuleApplier(name, None, self._claims)
+            self._modules[name].assign_constants(_received_states[name])
             self._pending[name] = None
         self.settle()
 
+    def _begin(self, name: str) -> ModuleApplier:
+        applier = self._applier(name)
+        if applier.state is not _received_states[name]:
+            applier.begin(_received_states[name])
+        return applier
+
+    def _need_attribute(self, module: str, name: str) -> None:
+        """Implement `rebuild.need_attribute`. Content waits for `settle` if it may refer to an unfinished global."""
+        state = _received_states.get(module)
+        if state is not None and state.names is not None and not self._replaying and not self._importer.depth:
+            self._begin(module).need(tuple(name.split(".")), with_content=not self._is_binding())
+
     def settle(self) -> None:
         """Apply the state of the modules that were imported, unless something that it may refer to is incomplete."""
-        if not self._pending or self._busy or self._importer.depth or self._is_binding():
+        if not self._pending or self._busy or self._replaying or self._importer.depth or self._is_binding():
             return
         self._busy = True
         try:
             while self._pending:
                 name = next(iter(self._pending))
-                del self._pending[name]
-                state = _received_states[name]
-                failures = []
                 with suppress(ImportError):  # then a task that uses the module fails with this error
-                    failures = self.states.apply(name, state)
-                if failures and state.setup:
-                    warn(f"the script's change of {', '.join(failures)}")
+                    self._begin(name).finish()
+                del self._pending[name]
         finally:
             self._busy = False

@@ -6,14 +6,16 @@ just to read its settings.
 
 from __future__ import annotations
 
+import functools
 import gc
 import importlib
 import os
 import re
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from operator import attrgetter, call
 from typing import Any, Final, NamedTuple
 
 from zcluster import platform
@@ -114,9 +116,8 @@ def _read_print_options(numpy: Any) -> dict[str, Any]:
 
 
 def _read_pandas(config: Any) -> dict[str, Any]:
-    return {
-        name: config.get_option(name) for name in config._registered_options if name not in config._deprecated_options
-    }
+    names = [name for name in config._registered_options if name not in config._deprecated_options]
+    return {name: functools.reduce(dict.__getitem__, name.split("."), config._global_config) for name in names}
 
 
 def _write_pandas(config: Any, options: dict[str, Any]) -> None:
@@ -125,9 +126,17 @@ def _write_pandas(config: Any, options: dict[str, Any]) -> None:
             config.set_option(name, options[name])
 
 
-def _read_plot_settings(matplotlib: Any) -> dict[str, Any]:
+def _read_plot_settings(matplotlib: Any, table: str = "rcParams") -> dict[str, Any]:
     """Return `rcParams` as a plain dictionary. Its own methods would choose a backend if there is none yet."""
-    return {name: value for name, value in dict.items(matplotlib.rcParams) if type(value) is not object}
+    return {name: value for name, value in dict.items(getattr(matplotlib, table)) if name not in _OF_PLOT_BACKEND}
+
+
+def _read_plot_backend(matplotlib: Any) -> dict[str, Any]:
+    chosen = {name: dict.get(matplotlib.rcParams, name) for name in _OF_PLOT_BACKEND}
+    return {name: value for name, value in chosen.items() if type(value) is not object}
+
+
+_OF_PLOT_BACKEND: Final = ("backend", "backend_fallback", "interactive")
 
 
 def _read_dask(config: Any) -> dict[str, Any]:
@@ -156,6 +165,7 @@ SETTINGS: Final = {
     "scikit-learn settings": Setting("sklearn", lambda m: m.get_config(), lambda m, v: m.set_config(**v), early=False),
     "pandas options": Setting("pandas._config.config", _read_pandas, _write_pandas, early=False),
     "Matplotlib settings": Setting("matplotlib", _read_plot_settings, lambda m, v: dict.update(m.rcParams, v), False),
+    "Matplotlib backend": Setting("matplotlib", _read_plot_backend, lambda m, v: dict.update(m.rcParams, v), False),
     "thread limits": Setting("threadpoolctl", _read_thread_limits, _write_thread_limits, early=False),
     "NumPy seed": Setting("numpy.random", lambda m: m.get_state(), lambda m, v: m.set_state(v), early=False),
     "PyTorch threads": _torch_setting("get_num_threads", "set_num_threads"),
@@ -195,8 +205,7 @@ CHANGED_BY: Final = {
 on it. Otherwise the setting is requested."""
 ON_REQUEST: Final = frozenset(
     (
-        *("thread limits", "NumPy seed", "pandas options", "Matplotlib settings", "Dask configuration"),
-        *("PyTorch threads", "PyTorch gradient mode"),
+        *("thread limits", "NumPy seed", "Matplotlib backend", "Dask configuration", "PyTorch threads"),
         *("codec error handler", "codec search function", "signal handler", "translation"),
     )
 )
@@ -224,6 +233,70 @@ def read(requested: set[str]) -> dict[str, Any]:
                 if name in requested:
                     warn(f"any change of the {name}", f"{type(error).__name__}: {error}")
     return values
+
+
+def read_one(name: str) -> Any:
+    return SETTINGS[name].read(importlib.import_module(SETTINGS[name].module))
+
+
+@functools.lru_cache(maxsize=1)
+def _thread_pools(module_count: int) -> Any:
+    """Return the loaded thread pools. Finding them takes milliseconds, so it is repeated only after an import."""
+    return sys.modules["threadpoolctl"].ThreadpoolController().lib_controllers
+
+
+_decimal_fields: Final = attrgetter("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
+_GLANCES: Final[dict[str, Callable[[Any], Any] | None]] = {
+    "decimal context": lambda decimal: list(_decimal_fields(decimal.getcontext())),
+    "NumPy print options": lambda numpy: numpy.get_printoptions(),
+    "pandas options": attrgetter("_global_config"),
+    "Matplotlib settings": lambda matplotlib: list(dict.values(matplotlib.rcParams)),
+    "Dask configuration": attrgetter("config"),
+    "SQLite adapter": attrgetter("adapters"),
+    "SQLite converter": attrgetter("converters"),
+    "CSV dialect": lambda _: sys.modules["_csv"]._dialects,
+    "MIME table": lambda mimetypes: mimetypes._db and tuple(map(len, mimetypes._db.types_map)),
+    "thread limits": lambda _: [pool.get_num_threads() for pool in _thread_pools(len(sys.modules))],
+    **dict.fromkeys(("umask", "ignored signals", "signal handler", "translation", "NumPy seed", "Matplotlib backend")),
+}
+"""Quick substitutes for the readers of settings. None: the setting is not compared at each submit."""
+
+
+class Probe:
+    """Tells in microseconds whether the named settings are still as they were at the last `look`."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names = list(names)
+        self._glances: list[Callable[[Any], Any]] = []
+        self._modules: list[Any] = []
+        self._seen: list[Any] = []
+        self._absent: set[str] = set()
+
+    def look(self, requested: set[str]) -> None:
+        self._glances, self._modules, self._seen, self._absent = [], [], [], set()
+        for name in self._names:
+            setting = SETTINGS.get(name) or REGISTRIES[name]
+            glance: Callable[[Any], Any] | None = _GLANCES.get(name, setting.read)
+            module = sys.modules.get(setting.module)
+            if module is None:
+                self._absent.add(setting.module)
+            elif glance is not None and (name not in ON_REQUEST or name in requested):
+                with suppress(AttributeError, LookupError, OSError):  # see `read`
+                    self._seen.append(_copy(glance(module)))
+                    self._glances.append(glance)
+                    self._modules.append(module)
+
+    def unchanged(self) -> bool:
+        return list(map(call, self._glances, self._modules)) == self._seen and sys.modules.keys().isdisjoint(
+            self._absent
+        )
+
+
+def _copy(value: Any) -> Any:
+    """Copy nested mappings and lists, but not the objects in them."""
+    if isinstance(value, Mapping):
+        return {key: _copy(one) for key, one in value.items()}
+    return list(map(_copy, value)) if type(value) is list else value
 
 
 _entry_names: Final[dict[str, dict[Any, str]]] = {}
@@ -270,7 +343,7 @@ def write(name: str, value: Any) -> None:
 
 def is_default(name: str, value: Any) -> bool:
     """Return whether a library's setting has its default value, so that a runner need not import the library."""
-    default = _DEFAULTS.get(name)
+    default = DEFAULTS.get(name)
     return default is not None and bool(default(value))
 
 
@@ -286,12 +359,20 @@ def _is_default_context(context: Any) -> bool:
     return repr(context).startswith(_DECIMAL_DEFAULT) and traps == {"InvalidOperation", "DivisionByZero", "Overflow"}
 
 
-_DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
+def _are_default_options(options: dict[str, Any]) -> bool:
+    registered = sys.modules["pandas._config.config"]._registered_options
+    return all(value == registered[name].defval for name, value in options.items())
+
+
+DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
     "decimal context": lambda contexts: all(map(_is_default_context, contexts)),
     "Django settings": lambda value: value == (None, False),
     "NumPy error handling": lambda value: (
         value == {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
     ),
+    "pandas options": _are_default_options,
+    "Matplotlib settings": lambda value: value == _read_plot_settings(sys.modules["matplotlib"], "rcParamsOrig"),
+    "PyTorch gradient mode": bool,
     "PyTorch default type": lambda value: str(value) == "torch.float32",
     "NumPy print options": lambda value: value == _PRINT_DEFAULTS,
     "scikit-learn settings": lambda value: value == getattr(sys.modules.get("sklearn._config"), "_global_config", None),

@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
-from zcluster.shipping.definitions import MAIN
 from zcluster.shipping.pickling.modules import module_name
 from zcluster.shipping.pickling.value_types import ABSENT
 from zcluster.shipping.setup.own_modules import OwnModule
@@ -83,7 +82,7 @@ class TopLevel:
         named = self._script.mentioned | self._script.imported
         writes = Writes(started, [one.tree for name, one in own.items() if started and (one.rebound or name in named)])
         self.scope = Scope(vars(sys.modules["__main__"]), self._script.imports, writes)
-        self._modules = {MAIN: self.scope}
+        self._modules = {module_name(self.scope.namespace): self.scope}
         self._depth = self._turns = 0
         self._certain = True  # see `Use`; these two describe the code that is being read
         self._kept = False
@@ -232,7 +231,7 @@ class TopLevel:
         if type(function) is not types.FunctionType:
             return None
         module = module_name(function.__globals__)
-        if module == MAIN:
+        if function.__globals__ is self.scope.namespace:
             body = self._script.body
         elif module in self._own:
             body = self._own[module].tree.body

@@ -86,6 +86,7 @@ class ClusterTaskBackend:
         if link is None or link.forks != liveness.forks:
             link = self.link = Link(self.spec, self._program.is_self_contained)
             link.on_output = self._on_output
+            self._program.read_again()
             weakref.finalize(self, _close_in_background, link).atexit = False
         return link
 

@@ -22,7 +22,7 @@ from zcluster.errors import Error, Unpicklable
 from zcluster.platform.clock import monotonic
 from zcluster.shipping import payload
 from zcluster.shipping.pickling.futures import Futures
-from zcluster.shipping.program import Program
+from zcluster.shipping.program import Compared, Program
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.chunks import Chunker, duration_in
@@ -86,7 +86,7 @@ class Chunk:
         try:
             arguments = owner.arguments_for(items)
             self.prepared, self.payload, self.buffers = owner.program.add_arguments(
-                owner.prepared, arguments, {}, owner.files, self.inputs
+                owner.prepared, arguments, {}, owner.files, self.inputs, owner.compared
             )
             if arguments and type(arguments[0]) is payload.Separate:
                 self.count = arguments[0].count
@@ -199,6 +199,7 @@ class Map:
         options = request.options
         buffersize = request.buffersize
         self.program = program
+        self.compared = Compared()
         self.prepared = program.prepare(request.function, options)
         self.batched = not (options.timeout_ns or options.retries)
         self.single = self.batched and len(iterables) == 1

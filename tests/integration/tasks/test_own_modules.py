@@ -1,0 +1,222 @@
+"""A task sees the program's own modules as they are at the submit. Each test is a script, as in `test_program`.
+
+tests/generated/tasks covers sequences of ordinary changes. These tests cover values that need a rule of their own.
+The scripts use `setattr` with a variable, so that their source does not show what they change.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.integration.tasks.test_program import script
+
+HEAD = """
+import warnings
+from unittest import mock
+from zcluster.errors import Unpicklable
+import shop
+def put(name, value, owner=shop): setattr(owner, name, value)
+def same(function, *args): assert (got := run(function, *args)) == function(*args), (got, function(*args))
+def refused(function, word):
+    try: got = run(function)
+    except Unpicklable as error: assert word in str(error), error
+    else: raise AssertionError(got)
+def main():
+"""
+
+
+def check(directory: Path, module: str, text: str, warm: bool = False) -> None:
+    (directory / "shop.py").write_text(textwrap.dedent(module))
+    body = textwrap.indent(textwrap.dedent(text), "    ")
+    first = "run(lambda: shop.__name__); " if warm else ""
+    script(directory, f"{HEAD}{body}\nif __name__ == '__main__': warnings.simplefilter('error'); {first}main()")
+
+
+before_and_after_first_submit = pytest.mark.parametrize("warm", [False, True])
+
+
+@before_and_after_first_submit
+def test_the_real_thing_never_runs_under_a_mock(tmp_path: Path, warm: bool) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/post.py").write_text("def send(): return 'real'\nclass Session:\n def get(s): return 1")
+    module = """
+        import sys; sys.path.append("site-packages")
+        import post
+        def send(): return "real"
+        class Mailer:
+            def send(self): return "real"
+        mailer, session, table = Mailer(), post.Session(), {"send": send}
+        def use(): return send(), Mailer().send(), mailer.send(), table["send"](), post.send(), session.get()
+    """
+    text = """
+        names = "session", "send", "Mailer", "Mailer.send", "mailer", "mailer.send", "post", "post.send", "session.get"
+        patches = [mock.patch(f"shop.{name}") for name in names]
+        patches += [mock.patch("shop.send", autospec=True), mock.patch.dict(shop.table, send=mock.MagicMock())]
+        for patch in patches:
+            with patch: refused(shop.use, "mock")
+            same(shop.use)
+        with mock.patch("shop.send", mock.Mock(return_value=3)): same(shop.use)
+    """
+    check(tmp_path, module, text, warm)
+
+
+def test_a_patch_of_the_standard_library_is_reported(tmp_path: Path) -> None:
+    text = """
+        same(shop.name)
+        with mock.patch("platform.node"), warnings.catch_warnings(record=True, action="always") as caught:
+            run(shop.name)
+        assert ["platform.node" in str(one.message) for one in caught] == [True]
+    """
+    check(tmp_path, "import platform\ndef name(): return platform.node()", text)
+
+
+@before_and_after_first_submit
+def test_a_module_opens_its_own_connection_and_still_gets_other_changes(tmp_path: Path, warm: bool) -> None:
+    module = """
+        import sqlite3
+        RATE, handlers, pool, opened, connection, ready = 0, {}, {}, set(), None, False
+        class Store:
+            shared = None
+            def __init__(self): self.own, self.is_open, self.rate = None, False, 1
+        store = Store()
+        def connect():
+            global connection, ready
+            if not ready: connection, ready = sqlite3.connect(""), True
+            if Store.shared is None: Store.shared = sqlite3.connect("")
+            if not store.is_open: store.own, store.is_open = sqlite3.connect(""), True
+            if "a" not in opened: pool["a"] = sqlite3.connect(""); opened.add("a")
+            return connection, Store.shared, store.own, pool["a"]
+        def ask(): return [one.execute("select 1").fetchone() for one in connect()], RATE, handlers, store.rate
+    """
+    text = """
+        shop.ask()
+        for rate in (2, 3):
+            put("RATE", rate); put("rate", rate, shop.store); shop.handlers[rate] = rate
+            same(shop.ask)
+        for one in shop.connect(): one.close()
+    """
+    check(tmp_path, module, text, warm)
+
+
+@before_and_after_first_submit
+def test_what_cannot_be_sent_raises_only_when_it_is_used(tmp_path: Path, warm: bool) -> None:
+    module = "lines, RATE = None, 1\ndef first(): return next(lines)\ndef rate(): return RATE"
+    text = """
+        put("lines", (line for line in "ab")); put("RATE", 2)
+        refused(shop.first, "shop.lines")
+        same(shop.rate)
+        put("lines", iter(["c"]))
+        same(shop.first)
+    """
+    check(tmp_path, module, text, warm)
+
+
+@before_and_after_first_submit
+def test_large_data_and_objects_of_libraries_are_current(tmp_path: Path, warm: bool) -> None:
+    module = """
+        import numpy, pathlib, string, pydantic
+        class Settings(pydantic.BaseModel): depth: int = 1
+        settings = alias = Settings()
+        weights, table, encoder = numpy.zeros(300_000), None, None
+        path, template = pathlib.Path("a"), string.Template("a")
+        def look(): return weights[0], table[7], encoder.encode([1]), path, template.template, alias.depth
+    """
+    text = """
+        import json, numpy, pathlib, string
+        for number in (1, 2):
+            put("weights", numpy.full(300_000, number)); put("table", {key: number for key in range(300_000)})
+            put("encoder", json.JSONEncoder(indent=number)); put("depth", number + 1, shop.settings)
+            put("path", pathlib.Path(str(number))); put("template", string.Template(str(number)))
+            same(shop.look)
+    """
+    check(tmp_path, module, text, warm)
+
+
+@before_and_after_first_submit
+def test_decorated_functions_and_closures_are_current(tmp_path: Path, warm: bool) -> None:
+    module = """
+        import functools
+        def doubled(function): return functools.wraps(function)(lambda: 2 * function())
+        def make(factor): return lambda: factor
+        @doubled
+        def bare(): return 1
+        @doubled
+        def twice(): return 1
+        @doubled
+        def edited(): return 1
+        scale = kept = make(2)
+        def look(): return bare(), twice(), edited(), scale(), kept()
+    """
+    text = """
+        put("bare", shop.bare.__wrapped__); put("twice", shop.doubled(shop.twice)); put("scale", shop.make(3))
+        put("__code__", (lambda: 7).__code__, shop.edited.__wrapped__)
+        same(shop.look)
+    """
+    check(tmp_path, module, text, warm)
+
+
+def test_a_late_task_sees_modules_and_settings_as_at_its_submit(tmp_path: Path) -> None:
+    text = """
+        import decimal
+        early, expected = runner.submit(shop.look), shop.look()
+        put("ADDED", 1); decimal.getcontext().prec = 3
+        same(shop.look)
+        assert runner.call(*early) == expected
+    """
+    check(tmp_path, "import decimal\ndef look(): return 'ADDED' in globals(), decimal.Decimal(1) / 3", text)
+
+
+def test_scattered_objects_and_later_chunks_reach_their_modules(tmp_path: Path) -> None:
+    module = "RATE = 1\nclass Item:\n def rate(self): return RATE\ndef call(item): return item.rate()"
+    text = """
+        from zcluster.shipping.program import Compared
+        program, compared = runner.program, Compared()
+        handle = program.scatter(shop.Item())
+        for rate in (2, 3):
+            put("RATE", rate)
+            assert run(shop.call, handle) == rate
+        prepared = program.prepare(shop.call)
+        for rate in (4, 5):
+            put("RATE", rate)
+            assert runner.call(*program.add_arguments(prepared, (shop.Item(),), {}, None, None, compared), 0) == 4
+    """
+    check(tmp_path, module, text)
+
+
+def test_a_sweep_in_a_large_package_sends_only_the_changed_module(tmp_path: Path) -> None:
+    (tmp_path / "large").mkdir()
+    (tmp_path / "large/__init__.py").write_text("".join(f"from . import m{number}\n" for number in range(320)))
+    for number in range(320):
+        (tmp_path / f"large/m{number}.py").write_text("RATE = 0\ndef rate(): return RATE\n")
+    text = """
+        same(shop.m7.rate)
+        sent = runner.sent_bytes
+        put("RATE", 5, shop.m7)
+        same(shop.m7.rate)
+        assert runner.sent_bytes - sent < 2000
+    """
+    check(tmp_path, "from large import m7", text)
+
+
+def test_each_run_of_a_page_has_its_own_globals_and_old_ones_are_dropped(tmp_path: Path) -> None:
+    page = """
+        import pickle
+        class Visit: pass
+        visit = Visit()
+        def look(one): return NAME, globals()["NAME"], type(pickle.loads(pickle.dumps(one))) is Visit
+    """
+    (tmp_path / "page.py").write_text(textwrap.dedent(page))
+    text = """
+        import gc, runpy, weakref
+        visits, first = [], runpy.run_path("page.py", {"NAME": "first"}, "__main__")
+        for name in range(30):
+            for page in (runpy.run_path("page.py", {"NAME": name}, "__main__"), first):
+                assert run(page["look"], page["visit"]) == (page["NAME"], page["NAME"], True)
+                visits.append(weakref.ref(page["visit"]))
+        gc.collect()
+        assert len({visit() for visit in visits}) < 15
+    """
+    check(tmp_path, "", text)

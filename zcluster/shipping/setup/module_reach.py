@@ -1,0 +1,213 @@
+"""Find the attributes of the program's own modules that a call reaches, so that each submit compares only those.
+
+    def score(x): return model.scale(x) * RATE        reaches `RATE`, `model`, `model.scale`, and all that these reach
+
+The search goes by names. Code reaches the globals that it names, and in each module that it reaches, the attributes
+that any reached code names. A class is reached with all its attributes, since a library may call any of them. So is a
+module whose attributes the code looks up by computed names.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
+from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
+from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.modules import goes_by_value, original_name
+from zcluster.shipping.pickling.placeholders import is_mock
+from zcluster.shipping.pickling.rebuild import cell_content
+from zcluster.shipping.pickling.value_types import own_attributes
+from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
+from zcluster.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
+from zcluster.shipping.setup.own_modules import is_own_function
+
+EVERY: Final = "<every>"
+_COMPUTES_ATTRIBUTES: Final = frozenset(("getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"))
+_COMPUTES_GLOBALS: Final = frozenset(("globals", "eval", "exec"))
+_COMPUTES_MODULES: Final = frozenset(("import_module", "__import__", "resolve_name"))
+
+
+class Reached:
+    """All that some functions, classes and objects reach.
+
+    Args:
+        code: see `Pickler.code`. The variable EVERY stands for all attributes of a module.
+        describe: returns the description of an own module, or None for any other.
+
+    Attributes:
+        detector: for a change of any of it.
+        uses_libraries: their settings may matter.
+        uses_names: the code may call something, so the interpreter's settings may matter.
+        any_module: the code imports by computed names.
+        patches: the reached attributes of libraries that hold a mock, a fake or a function of the program.
+    """
+
+    def __init__(self, code: Iterable[Any], describe: Callable[[str], ModuleDescription | None]) -> None:
+        self.detector = ChangeDetector()
+        self.uses_libraries = False
+        self.uses_names = False
+        self.any_module = False
+        self.patches: dict[GlobalName, Any] = {}
+        self._describe = describe
+        self._todo = list(code)
+        self._whole: set[int] = set()  # the modules that are reached with all their attributes
+        self._seen: dict[int, Any] = {}
+        self._names: set[str] = set()
+        self._namespaces: list[Any] = []  # the modules, and the classes of libraries
+        self._asked: dict[ModuleDescription, set[str]] = {}
+        self._asked_of_libraries: dict[int, set[str]] = {}
+        while self._todo:
+            while self._todo:
+                self._visit(self._todo.pop())
+            for namespace in self._namespaces:
+                self._search(namespace)
+        for described, names in self._asked.items():
+            self.detector.add_absent(vars(described.module), described.values[()], names)
+        self._seen.clear()
+
+    def _visit(self, value: Any) -> None:
+        if id(value) in self._seen:
+            return
+        self._seen[id(value)] = value
+        kind = type(value)
+        if kind is GlobalName:
+            self._ask(value.module, {value.variable})
+        elif issubclass(kind, types.ModuleType):
+            self._namespaces.append(value)
+        elif issubclass(kind, type):
+            self._visit_class(value)
+        elif is_own_function(value):
+            self._visit_function(value)
+        elif kind is types.BuiltinFunctionType:
+            self.uses_libraries |= value.__module__ != "builtins"
+        elif not is_mock(value):
+            self.uses_libraries = True
+            self._todo += _functions_held_by(value)
+        if kind is not GlobalName and not is_mock(value):
+            self._todo += [layer for _, layer in layers_of(value)]
+
+    def _visit_function(self, function: types.FunctionType) -> None:
+        namespace = function.__globals__
+        module = str(namespace.get("__name__"))
+        names = names_in(function.__code__)
+        self._names |= names
+        self.uses_names |= bool(function.__code__.co_names)
+        computes_modules = not _COMPUTES_MODULES.isdisjoint(names) or {"sys", "modules"} <= names
+        self.any_module |= computes_modules
+        imported = self._imports(function)
+        if computes_modules:
+            imported += [sys.modules[name] for name in names | {module} if name in sys.modules]
+        self._todo += imported
+        if not _COMPUTES_ATTRIBUTES.isdisjoint(names):
+            self._whole.update(map(id, [*map(namespace.get, names), *imported]))
+        self._ask(module, names if _COMPUTES_GLOBALS.isdisjoint(names) else {EVERY})
+        first, _, rest = function.__qualname__.partition(".")
+        if "<" not in rest:
+            self._ask(str(function.__module__), {first})
+
+    def _imports(self, function: types.FunctionType) -> list[Any]:
+        """Return the modules that a function may import. For one that is not loaded, watch `sys.modules`."""
+        if not uses(function.__code__, "IMPORT_NAME"):
+            return []
+        package = str(function.__globals__.get("__package__") or "").split(".")
+        modules = []
+        for imported in analyze(function.__code__).imports:
+            relative = [".".join([*package[:depth], imported]).strip(".") for depth in range(len(package) + 1)]
+            for name in {imported.partition(".")[0], *relative}:
+                module = sys.modules.get(name)
+                self.detector.add_part(sys.modules.get, name, module)
+                modules.append(module)
+                if is_mock(module):
+                    self.patches[GlobalName("sys", f"modules[{name!r}]")] = module
+        return modules
+
+    def _visit_class(self, cls: type) -> None:
+        self._todo += [*cls.__bases__, type(cls)]
+        described = self._describe(str(cls.__module__))
+        if described is None:
+            if cls.__module__ != "builtins":
+                self._namespaces.append(cls)
+            return
+        self._namespaces.append(cls)
+        if "<" not in cls.__qualname__:
+            self._ask(described.name, {cls.__qualname__.partition(".")[0]})
+        paths = [path for path, owner in described.owners.items() if owner is cls]
+        if not paths and original_name(cls) is not None and "." not in cls.__qualname__:
+            paths = [(cls.__qualname__, IMPORTED)]
+            described.add_displaced(paths[0], cls)
+        for path in paths:
+            self._take_class(described, path)
+
+    def _take_class(self, described: ModuleDescription, path: SlotPath) -> None:
+        self.detector.add_mapping(vars(described.owners[path]), described.values[path])
+        for name in described.values[path]:
+            self._take(described, (*path, name))
+
+    def _search(self, owner: Any) -> None:
+        """Reach the attributes of a module or a library's class that any code has named so far."""
+        is_class = issubclass(type(owner), type)
+        namespace: Mapping[str, Any] = vars(owner) if is_class else own_attributes(owner)
+        module = str(owner.__module__ if is_class else namespace.get("__name__"))
+        if self._describe(module) is None:
+            self._search_library(owner, namespace, module, f"{owner.__qualname__}." if is_class else "")
+        elif not is_class:
+            self._ask(module, {EVERY} if id(owner) in self._whole else self._names | {"__getattr__"})
+        elif "__subclasses__" in self._names:
+            self._todo += [cls for cls in type.__subclasses__(owner) if id(cls) not in self._seen]
+
+    def _search_library(self, owner: Any, namespace: Mapping[str, Any], module: str, prefix: str) -> None:
+        if goes_by_value(module):
+            return
+        self.uses_libraries = True
+        asked = self._asked_of_libraries.setdefault(id(owner), set())
+        for name in (namespace.keys() & self._names) - asked:
+            asked.add(name)
+            value = namespace.get(name)
+            if callable(value):
+                self.detector.add_part(namespace.get, name, value)
+            if is_mock(value) or is_fake(value) or is_own_function(value):
+                self.patches[GlobalName(module, prefix + name)] = value
+            if is_own_function(value) or issubclass(type(value), type | types.ModuleType):
+                self._todo.append(value)
+
+    def _ask(self, module: str, names: set[str]) -> None:
+        """Reach these globals of a module, if it is an own one."""
+        described = self._describe(module)
+        if described is None:
+            return
+        namespace, values = vars(described.module), described.values[()]
+        asked = self._asked.setdefault(described, set())
+        new = names - asked
+        if EVERY in new:
+            self.detector.add_mapping(namespace, values)
+            new |= values.keys() - asked
+        asked |= new
+        for name in new & values.keys():
+            self.detector.add_part(namespace.__getitem__, name, values[name])
+            self._take(described, (name,))
+            if (name,) in described.owners and "<" in values[name].__qualname__:
+                self._take_class(described, (name,))
+
+    def _take(self, described: ModuleDescription, path: SlotPath) -> None:
+        entry = described.reach(path)
+        self.detector.add(entry.detector)
+        self._todo += entry.code
+        if is_fake(entry.value):
+            self.patches[GlobalName(described.name, ".".join(map(str, path)))] = entry.value
+
+
+def _functions_held_by(value: Any) -> list[Any]:
+    """Return the program's functions and classes that a library's function or object holds, alone or in a container."""
+    held = list(own_attributes(value).copy().values())
+    if type(value) is types.FunctionType:
+        held += [content for cell in value.__closure__ or () for content in cell_content(cell)]
+    elif type(value) is types.MethodType:
+        return [value.__func__, type(value.__self__)]
+    for container in [one for one in held if type(one) in (dict, list, tuple) and len(one) <= LONG_ENTRIES]:
+        held += container.copy().values() if type(container) is dict else container
+    return [type(value), *filter(is_own_function, held), *filter(is_defined_by_program, set(map(type, held)))]

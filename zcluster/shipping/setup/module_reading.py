@@ -1,0 +1,639 @@
+"""Describe the attributes of a module and of its classes as slots, which `module_state` applies in a runner.
+
+    value                                         slot
+    a function or class under its own name        none; but its `__code__`, if the module's file has no such code
+    something that can be imported                its name
+    data: plain values, containers, own objects   its content, up to SLOT_BYTES_MAX
+    any other object, such as a connection        its mark, by which a runner recognizes its own
+
+More is sent of an attribute that is *detailed*: a submitted function reaches it, the script assigns it, or it has been
+rebound since zcluster first saw the module. Of a library, only the attributes that the program assigns are described.
+"""
+
+from __future__ import annotations
+
+import abc
+import enum
+import functools
+import importlib
+import io
+import itertools
+import marshal
+import sys
+import types
+from contextlib import suppress
+from typing import Any, Final
+
+from zcluster.shipping.definitions import UNNAMED, GlobalName
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, snapshot
+from zcluster.shipping.globals.reach import track_code, track_names
+from zcluster.shipping.globals.variables import Variables, is_light
+from zcluster.shipping.pickling.bytecode import uses
+from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.modules import goes_by_value, is_importable, original_name, replaced
+from zcluster.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
+from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_mock
+from zcluster.shipping.pickling.plain import Evaluated, TooBig, plain_pickle
+from zcluster.shipping.pickling.rebuild import Reference, cell_content, original
+from zcluster.shipping.pickling.value_types import (
+    ABSENT,
+    CLASS_CACHES,
+    CONTAINERS,
+    PLAIN,
+    is_frozen,
+    is_plain_instance,
+    own_attributes,
+)
+from zcluster.shipping.script import GENERATORS
+from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.module_state import (
+    LAYERS_MAX,
+    WRAPPERS,
+    Action,
+    ModuleState,
+    Slot,
+    SlotPath,
+    is_defined_by_script,
+    layers_of,
+    length_of,
+    mark_of,
+    value_at,
+)
+from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
+
+SLOT_BYTES_MAX: Final = 1 << 20
+REACHED_BYTES_MAX: Final = 32 << 20
+"""Larger data is taken to come from the import, unless the program is known to have put it there."""
+CHANGED_BYTES_MAX: Final = 1 << 30
+_DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
+_DETAILED_DATA: Final = (
+    *("numpy", "pandas", "scipy.sparse", "sklearn", "polars", "pyarrow.lib", "functools", "operator", "string"),
+    *("decimal", "pathlib", "zoneinfo", "ipaddress", "urllib.parse", "textwrap"),
+)
+"""The packages whose objects are data if they are detailed. Pickling other libraries' objects may have effects."""
+_OF_INTERPRETER: Final = frozenset(
+    """__name__ __doc__ __package__ __loader__ __spec__ __file__ __cached__ __path__ __builtins__ __annotations__
+    __annotate__ __conditional_annotations__ __warningregistry__ __module__ __abstractmethods__ _abc_impl _fields
+    _field_defaults _fields_""".split()  # noqa: SIM905
+)
+_serials: Final = itertools.count(1)
+
+
+def is_fake(value: Any) -> bool:
+    """Return whether a tool has put the value into all modules, to fake this process's clock or files."""
+    maker = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
+    return str(maker.__module__).startswith(("freezegun.", "pyfakefs."))
+
+
+class Entry:
+    """One attribute, as it was when it was read.
+
+    Attributes:
+        detector: for the changes inside the value that each submit looks for, if its function reaches the attribute.
+        rare: for those that are too costly for that.
+        code: see `Pickler.code`.
+        reads: the globals of the script that the slots refer to.
+        proven: the value is known not to come from the import.
+    """
+
+    def __init__(self, path: SlotPath, value: Any, serial: int) -> None:
+        self.path = path
+        self.value = value
+        self.serial = serial
+        self.slots: dict[SlotPath, Slot] = {}
+        self.detector = ChangeDetector()
+        self.rare = ChangeDetector()
+        self.code: list[Any] = []
+        self.opened: list[Any] = []  # the functions whose parts have slots
+        self.reads: list[GlobalName] = []
+        self.assigned = self.reached = self.proven = False
+
+    @property
+    def detailed(self) -> bool:
+        return self.reached or self.assigned or self.proven
+
+
+class ModuleDescription:
+    """The slots of one module.
+
+    Args:
+        own: None for a library.
+
+    Attributes:
+        owners: the module and its classes.
+        values: their attributes, as they were read.
+        entries: lacks the attributes that are simple and not detailed, which are most.
+        detector: for any change of the module.
+        reads: the globals of the script that the slots refer to.
+    """
+
+    def __init__(self, name: str, own: OwnModule | None, variables: Variables) -> None:
+        self.name = name
+        self.own = own
+        self.module = sys.modules[name]
+        self.owners: dict[SlotPath, Any] = {}
+        self.values: dict[SlotPath, dict[str, Any]] = {}
+        self.entries: dict[SlotPath, Entry] = {}
+        self.detector = ChangeDetector()
+        self.reads: list[GlobalName] = []
+        self._variables = variables
+        self._assigned: frozenset[SlotPath] | None = None
+        self._setup = False
+        self._simple: dict[SlotPath, Slot] = {}
+        self._known: dict[SlotPath, Entry] = {}  # during a reading, the entries of the one before
+        self._reusable = False
+        self._displaced: dict[SlotPath, type] = {}
+        self._reached: set[SlotPath] = set()
+        self._state: ModuleState | None = None
+
+    @property
+    def state(self) -> ModuleState:
+        """The same object for as long as nothing changes."""
+        if self._state is None:
+            slots = dict(self._simple)
+            for entry in self.entries.values():
+                slots.update(entry.slots)
+            names = {path: list(values) for path, values in self.values.items()}
+            self._state = ModuleState(slots, self._setup, names if self.own else None)
+        return self._state
+
+    def is_current(self, assigned: frozenset[SlotPath], setup: bool) -> bool:
+        return (assigned, setup) == (self._assigned, self._setup) and self.detector.all_unchanged()
+
+    def export(self, assigned: frozenset[SlotPath]) -> None:
+        """Offer the module's objects to other pickles by name. This comes before any module is read."""
+        if self.own is None:
+            return
+        namespace = vars(self.module).copy()
+        for name in self.own.classes:
+            replaced.discard(GlobalName(self.name, name))
+            if not self._is_home((name,), namespace.get(name)):
+                replaced.add(GlobalName(self.name, name))
+        for name, value in namespace.items():
+            if type(value) in PLAIN or issubclass(type(value), _NOT_EXPORTED) or name[:2] == "__":
+                continue
+            is_rebound = name not in self.own.defined or self.own.has_changed((name,), value)
+            belongs_to_script = (name,) in assigned or (is_rebound and self._variables.name_of(value))
+            if not belongs_to_script and name not in self.own.rebound:
+                self._variables.exports.offer(GlobalName(self.name, name), value)
+            else:
+                self._variables.exports.withdraw(GlobalName(self.name, name), value)
+
+    def read(self, assigned: frozenset[SlotPath], setup: bool) -> None:
+        """Describe the attributes again, and keep the entries of those that have not changed."""
+        self._known = self.entries
+        self._reusable = (assigned, setup) == (self._assigned, self._setup)
+        self._assigned, self._setup = assigned, setup
+        self.entries, self.owners, self.values, self._simple = {}, {}, {}, {}
+        self.detector = ChangeDetector()
+        self.reads = []
+        self._state = None
+        if self.own is not None:
+            for path, owner in {(): self.module, **self._displaced}.items():
+                if not path or not is_importable(owner):
+                    self._read_owner(path, owner)
+        for path in sorted(assigned, key=str):
+            if path[:-1] not in self.owners and not self._is_inside_data(path):
+                self._read_entry(path, value_at(self.module, path))
+        self._known = {}
+
+    def _is_inside_data(self, path: SlotPath) -> bool:
+        """Return whether a slot has the content of the object to which this attribute belongs."""
+        entry = self.entries.get(path[:1])
+        slot = entry.slots.get((path[0], "__dict__")) if entry else None
+        return slot is not None and len(path) == 2 and slot.action is Action.REFILL and b"Unavailable" not in slot.data
+
+    def reach(self, path: SlotPath) -> Entry:
+        """Return the entry of an attribute that a submitted function uses, and describe it in detail from here on."""
+        self._reached.add(path)
+        entry = self.entries.get(path)
+        if entry is None or not entry.reached:
+            self._known = {path: entry} if entry else {}
+            self._simple.pop(path, None)
+            self._read_entry(path, self.values[path[:-1]][str(path[-1])])
+            self._state = None
+        return self.entries[path]
+
+    def watch(self, names: set[str], detector: ChangeDetector) -> None:
+        """Track the data that the script names or assigns, even for a function that is not seen to reach it."""
+        paths = set(self._assigned or ())
+        for owner, values in self.values.items():
+            if names.issuperset(owner):
+                paths.update((*owner, name) for name in values.keys() & names if not callable(values[name]))
+        for path in paths:
+            if path[:-1] in self.values:
+                name = str(path[-1])
+                detector.add_part(vars(self.owners[path[:-1]]).get, name, self.values[path[:-1]].get(name))
+            entry = self.entries.get(path) or self.entries.get(path[:1])
+            if entry is not None:
+                detector.add(entry.detector)
+
+    def add_displaced(self, path: SlotPath, cls: type) -> None:
+        """Describe a class of this module that is still in use, although its name now stands for another object."""
+        self._displaced[path] = cls
+        self._read_owner(path, cls)
+        self._state = None
+
+    # -- attributes ---------------------------------------------------------------------------------------------------
+    def _read_owner(self, owner_path: SlotPath, owner: Any) -> None:
+        """Describe the attributes of the module or of one of its classes."""
+        assert self.own is not None
+        self.owners[owner_path] = owner
+        values = self.values[owner_path] = vars(owner).copy()
+        self.detector.add_mapping(vars(owner), values)
+        detailed = {path[-1] for path in self._reached.union(self._assigned or ()) if path[:-1] == owner_path}
+        detailed |= self.own.changed_names(owner_path, values)
+        for name, value in values.items():
+            if name not in _OF_INTERPRETER:
+                path = (*owner_path, name)
+                if name in detailed or not self._read_simple(path, value):
+                    self._read_entry(path, value)
+                if issubclass(type(value), type) and self._owns_class(path, value):
+                    self._read_owner(path, value)
+
+    def _owns_class(self, path: SlotPath, cls: type) -> bool:
+        """Return whether a class is described under this path: its own name, or any if a function has made it."""
+        if self._is_home(path, cls):
+            return True
+        is_local = "<locals>" in cls.__qualname__ and is_defined_by_program(cls) and not is_defined_by_script(cls)
+        return is_local and len(path) == 1
+
+    def _is_home(self, path: SlotPath, value: Any) -> bool:
+        """Return whether the value is a function or class that carries the name of this attribute."""
+        if type(value) is not types.FunctionType and not issubclass(type(value), type):
+            return False
+        owner = self.owners.get(path[:-1]) if len(path) > 1 else None
+        if owner is None:
+            return bool(value.__qualname__ == path[-1] and value.__module__ == self.name)
+        name = str(path[-1]).replace(f"_{owner.__name__}__", "__", 1)
+        return bool(value.__qualname__ == f"{owner.__qualname__}.{name}" and value.__module__ == owner.__module__)
+
+    def _read_simple(self, path: SlotPath, value: Any) -> bool:
+        """Describe the commonest attributes without an entry, which is much faster. Return False for any other."""
+        assert self.own is not None
+        kind = type(value)
+        is_home = self._is_home(path, value)
+        if is_home and kind is types.FunctionType and not value.__dict__ and self.own.has_code(value):
+            self.detector.add_code(value)
+        elif not self._is_sent(path, value):
+            pass
+        elif path[0] in self.own.rebound or path[0] not in self.own.defined:
+            return False
+        elif kind in PLAIN and sys.getsizeof(value) < SLOT_BYTES_MAX:
+            self._simple[path] = Slot(Action.REBIND, plain_pickle(value), False)
+        elif kind is types.ModuleType and not goes_by_value(value.__name__):
+            self._simple[path] = _slot_of_import(value)
+        elif kind in (types.FunctionType, type) and not is_home and is_importable(value):
+            self._simple[path] = _slot_of_import(value)
+            self.detector.add_importable(value)
+        else:
+            return kind.__module__ == "typing" or (is_home and kind is type)
+        return True
+
+    def _is_sent(self, path: SlotPath, value: Any) -> bool:
+        """Return False for an attribute that belongs to this process, or that Python or a library maintains."""
+        name = str(path[-1])
+        if type(value) in PLAIN and len(path) == 1 and self.own is not None and not self.own.per_process:
+            return name not in _OF_INTERPRETER
+        if self.own is None or path in (self._assigned or ()) or is_mock(value):
+            return True
+        if name in _OF_INTERPRETER or name in CLASS_CACHES or not name.isidentifier() or is_fake(value):
+            return False
+        has_changed = self.own.has_changed(path, value)
+        if len(path) == 1:
+            is_submodule = sys.modules.get(f"{self.name}.{name}", ABSENT) is value
+            return path in self._reached if is_submodule else has_changed or name not in self.own.per_process
+        is_code = type(value) is types.FunctionType or type(value) in WRAPPERS
+        if is_code and any(is_own_function(layer) for _, layer in layers_of(value)):
+            return True
+        if name[:2] == "__":
+            return has_changed and (callable(value) or type(value) in PLAIN)
+        if all(one is abc.ABCMeta or is_defined_by_program(one) for one in type(self.owners[path[:-1]]).__mro__[:-2]):
+            return has_changed or not (is_code and name[0] == "_")  # such as the methods of a named tuple
+        return name[0] != "_" and path in self._reached and is_light(value, plain=True)
+
+    def _read_entry(self, path: SlotPath, value: Any) -> None:
+        entry = self._known.get(path)
+        if entry is None or entry.value is not value:
+            entry = self._new_entry(path, value, next(_serials))
+        elif not (
+            self._reusable
+            and entry.reached == (path in self._reached)
+            and entry.detector.all_unchanged()
+            and entry.rare.all_unchanged()
+        ):
+            entry = self._new_entry(path, value, entry.serial)
+        self.entries[path] = entry
+        self.reads += entry.reads
+        self.detector.add(entry.detector)
+        self.detector.add(entry.rare)
+
+    def _new_entry(self, path: SlotPath, value: Any, serial: int) -> Entry:
+        entry = Entry(path, value, serial)
+        entry.assigned = path in (self._assigned or ())
+        entry.reached = path in self._reached
+        own = self.own
+        if own is None or path[:-1] not in self.owners:
+            self._add_assigned(entry)
+        elif not entry.assigned and own.is_flag_of_outside_work(path, value):
+            if value and not self._setup:  # a runner must do the work itself
+                missing = plain_pickle(Unavailable("work outside the module"))
+                entry.slots[path] = Slot(Action.REBIND, missing, False, lazy=True, peers=own.containers_beside(path))
+        elif self._is_sent(path, value):
+            entry.proven = own.has_changed(path, value) or path[0] not in own.defined or path[0] in own.rebound
+            self._add(entry, path, value)
+        return entry
+
+    def _add_assigned(self, entry: Entry) -> None:
+        """Describe an attribute of a library, or of a library's object."""
+        path, value = entry.path, entry.value
+        if value is value_at(self.module, path):  # not a property that makes a new object each time
+            entry.detector.add_part(functools.partial(value_at, path=path), self.module, value)
+        if value is ABSENT:
+            entry.slots[path] = Slot(Action.DELETE, b"", True)
+        elif original_name(value) == (self.name, ".".join(map(str, path))):
+            entry.slots[path] = Slot(Action.RESTORE, b"", True)
+        else:
+            in_place = type(value) in CONTAINERS and path[-1] not in self._variables.exports.assigned
+            self._add_pickle(entry, path, value, Slot(Action.REFILL if in_place else Action.REBIND, b"", True))
+
+    # -- values -------------------------------------------------------------------------------------------------------
+    def _add(self, entry: Entry, path: SlotPath, value: Any) -> None:
+        """Add the slots for an attribute's value, or for a value inside it."""
+        assert self.own is not None
+        kind = type(value)
+        if kind in PLAIN and sys.getsizeof(value) < SLOT_BYTES_MAX:
+            entry.slots[path] = Slot(Action.REBIND, plain_pickle(value), entry.assigned)
+            return
+        mark = mark_of(value)
+        if not self.own.is_first(path, mark, value):
+            mark = ""
+        slot = Slot(Action.KEEP, b"", entry.assigned, mark, id(value), entry.serial, reached=entry.reached)
+        if is_mock(value):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
+        elif issubclass(kind, type | types.ModuleType):
+            self._add_definition(entry, path, value, slot)
+        elif kind is types.FunctionType or kind in WRAPPERS:
+            self._add_function(entry, path, value, slot)
+        elif _is_data(value, entry.detailed):
+            self._add_data(entry, path, value, slot)
+        else:
+            self._add_object(entry, path, value, slot)
+
+    def _add_definition(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a class or a module."""
+        assert self.own is not None
+        entry.code.append(value)
+        if self._is_home(path, value):
+            if path[0] not in self.own.defined or not slot.mark:  # the module's file lacks it
+                self._add_pickle(entry, path, value, slot, by_value=True)
+            elif entry.proven:
+                entry.slots[path] = slot._replace(data=plain_pickle(Evaluated(original, self.name, value.__qualname__)))
+            if entry.reached:
+                self._add_bases(entry, value)
+        elif not isinstance(value, type):
+            self._add_pickle(entry, path, value, slot)
+        elif is_importable(value):
+            self._add_name(entry, path, value, slot)
+        elif is_defined_by_script(value) or own_modules.defines_class(value):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REPLACE))
+        elif entry.proven or (value.__module__ != self.name and is_defined_by_program(value)):
+            self._add_pickle(entry, path, value, slot)
+        else:
+            entry.slots[path] = slot
+
+    def _add_bases(self, entry: Entry, cls: type) -> None:
+        """Describe the bases of a class, which are still the old ones after a reload of their module."""
+        unnamed = [base for base in cls.__bases__ if original_name(base) is None]
+        for base in filter(is_importable, filter(own_modules.defines_class, cls.__bases__)):
+            entry.detector.add_importable(base)
+        if unnamed and all(map(own_modules.defines_class, unnamed)):
+            self._add_pickle(entry, (*entry.path, "__bases__"), cls.__bases__, Slot(Action.REPLACE, b"", False))
+
+    def _add_name(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a function or class that has a name of its own elsewhere."""
+        entry.code.append(value)
+        entry.slots[path] = Slot(Action.REPLACE, plain_pickle(value), entry.assigned, slot.mark, id(value))
+        entry.detector.add_importable(value)
+
+    def _add_function(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a function, with the decorators or the descriptor around it."""
+        assert self.own is not None
+        layers = dict(layers_of(value, ()))
+        functions = [layer for layer in layers.values() if type(layer) is types.FunctionType]
+        is_home = any(self._is_home(entry.path, function) for function in functions)
+        if not is_home and type(value) not in (staticmethod, classmethod) and is_importable(value):
+            self._add_name(entry, path, value, slot)
+            return
+        is_anonymous = all("<" in function.__qualname__ for function in functions)
+        if any(map(is_defined_by_script, functions)) or not (is_home or is_anonymous):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND), by_value=True)
+            return
+        is_as_written = is_home and all(map(self.own.has_code, functions))
+        is_foreign = not is_home and any(map(is_own_function, functions))
+        if entry.proven or not slot.mark or (not is_as_written and (entry.detailed or is_foreign or self.own.outdated)):
+            self._add_pickle(entry, path, value, slot, by_value=True)
+        else:
+            entry.slots[path] = slot
+        self._add_layers(entry, path, layers)
+
+    def _add_layers(self, entry: Entry, path: SlotPath, layers: dict[SlotPath, Any]) -> None:
+        is_new = {inner: all(layer is not seen for seen in entry.opened) for inner, layer in layers.items()}
+        entry.opened += layers.values()
+        for inner, layer in layers.items():
+            entry.code.append(layer)
+            is_elsewhere = is_own_function(layer) and is_importable(layer) and not self._is_home(entry.path, layer)
+            if is_own_function(layer) and is_new[inner] and not is_elsewhere and len(path) < LAYERS_MAX:
+                self._add_parts(entry, (*path, *inner), layer)
+
+    def _add_parts(self, entry: Entry, path: SlotPath, function: types.FunctionType) -> None:
+        """Describe the code, defaults, cells and attributes of a function, which a runner changes in place."""
+        assert self.own is not None
+        entry.detector.add_function(function)
+        if entry.proven or not self.own.has_code(function) or function.__name__ == "<lambda>":
+            code = plain_pickle(Evaluated(marshal.loads, marshal.dumps(function.__code__, 2)))
+            entry.slots[*path, "__code__"] = Slot(Action.REPLACE, code, False)
+        for name in ("__defaults__", "__kwdefaults__") if entry.detailed else ():
+            defaults = getattr(function, name)
+            if defaults is None:
+                entry.slots[*path, name] = Slot(Action.REBIND, plain_pickle(None), False)
+            elif all(_is_data(one, False) for one in (defaults.values() if type(defaults) is dict else defaults)):
+                self._add_pickle(entry, (*path, name), defaults, Slot(Action.REBIND, b"", False, lazy=True))
+        parts: dict[str | int, Any] = {name: one for name, one in vars(function).items() if name[:2] != "__"}
+        for number, cell in enumerate(function.__closure__ or ()):
+            parts.update((number, content) for content in cell_content(cell))
+        for step, value in parts.items():
+            is_flag = type(value) is bool and isinstance(step, int) and uses(function.__code__, "STORE_DEREF")
+            is_registry = type(value) in CONTAINERS and function.__globals__ is vars(self.module)
+            if value is self.owners.get(entry.path[:-1]) or any(value is seen for seen in entry.opened) or is_flag:
+                continue
+            if entry.detailed or is_registry or (type(value) in PLAIN and isinstance(step, str)):
+                self._add(entry, (*path, step), value)
+
+    def _add_data(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe data, which a runner fills into the object of its own import if that may be the same."""
+        assert self.own is not None
+        is_exported = self._variables.exports.name_of(value) == (self.name, *path)
+        if is_exported and is_plain_instance(value) and not is_frozen(value) and is_defined_by_program(type(value)):
+            # The object comes before its content, which may refer to it.
+            empty = Evaluated(object.__new__, type(value))
+            mark = slot.mark if is_importable(type(value)) or not own_modules.defines_class(type(value)) else ""
+            self._add_pickle(entry, path, empty, slot._replace(mark=mark))
+            content = slot._replace(action=Action.REFILL, mark=mark_of({}))
+            self._add_pickle(entry, (*path, "__dict__"), vars(value), content)
+            entry.detector.add_part(type, value, type(value))
+            entry.detector.add_part(vars, value, vars(value))
+            return
+        in_place = slot.mark and not is_frozen(value) and not entry.assigned and path[0] not in self.own.rebound
+        self._add_pickle(entry, path, value, slot._replace(action=Action.REFILL if in_place else Action.REBIND))
+
+    def _add_object(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe an object of a library. It is pickled only if the program may have put it there or changed it."""
+        assert self.own is not None
+        is_attribute = path == entry.path
+        attributes = own_attributes(value)
+        if issubclass(type(value), io.IOBase) and not entry.proven and not entry.assigned:
+            return  # such as `sys.stdout`, which has another class in a notebook or a test
+        if not slot.mark or (is_attribute and (entry.assigned or path[0] in self.own.rebound)):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
+        elif is_attribute and (entry.proven or (entry.reached and self.own.starts_empty(path))):
+            self._add_pickle(entry, path, value, slot)
+        else:
+            is_set_up = self._setup and len(path) == 1 and type(value).__name__ not in GENERATORS
+            if is_set_up and type(value).__module__ != "typing":
+                self._add_pickle(entry, path, value, slot._replace(action=Action.REFILL))
+            if path not in entry.slots or b"Unavailable" in entry.slots[path].data:
+                entry.slots[path] = slot._replace(lazy=entry.reached and own_modules.assigns(path))
+        if entry.reached:
+            self._add_layers(entry, path, dict(layers_of(value)))
+            entry.detector.add_length(attributes)
+            for name in [name for name, one in attributes.copy().items() if is_mock(one)]:
+                entry.detector.add_part(attributes.get, name, attributes[name])
+                self._add(entry, (*path, name), attributes[name])
+
+    # -- pickling -----------------------------------------------------------------------------------------------------
+    def _add_pickle(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool = False) -> None:
+        """Complete a slot with the pickle of its value, or with a placeholder, and track the value for changes."""
+        try:
+            slot = self._dump(entry, path, value, slot, by_value)
+        except TooBig:
+            slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
+        except Exception as error:
+            subject = ".".join(map(str, (self.name, *entry.path)))
+            slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
+        is_complete = slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
+        if not is_complete and self.own is not None:
+            lazy = slot.lazy or own_modules.assigns(entry.path if path[-1] == "__dict__" else path)
+            slot = slot._replace(lazy=lazy, peers=self.own.peers_of(entry.path))
+        entry.slots[path] = slot
+        if not is_frozen(value) and slot.action is not Action.KEEP:
+            self._track_content(entry, value, slot, is_complete)
+
+    def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
+        """Compare data at each submit. Of what is costly to compare, check only the length or the attributes then."""
+        if type(value) is dict and len(value) <= LONG_ENTRIES and all(map(is_frozen, [*value, *value.values()])):
+            entry.detector.add_mapping(value)
+            return
+        if slot.action is not Action.TOO_BIG and (entry.assigned or len(slot.data) <= REACHED_BYTES_MAX):
+            with suppress(Exception):
+                taken = snapshot(value, self._variables.fingerprint)
+                is_cheap = is_complete and len(slot.data) <= SLOT_BYTES_MAX and _is_data(value, True)
+                if entry.assigned or is_cheap or not taken.big:
+                    entry.detector.add_snapshot(taken)
+                    return
+                entry.rare.add_snapshot(taken)
+        if type(value) in CONTAINERS and (type(value) is not dict or len(value) > LONG_ENTRIES):
+            entry.detector.add_length(value)
+        elif _is_data(value, False):
+            entry.detector.add_mapping(value if type(value) is dict else own_attributes(value))
+
+    def _limit(self, entry: Entry) -> int:
+        if entry.assigned or self.own is None:
+            return CHANGED_BYTES_MAX
+        is_inherited = self._variables.inheritance is not None and not self.own.has_changed(entry.path, entry.value)
+        if not self._setup and (is_inherited or not entry.reached):
+            return SLOT_BYTES_MAX
+        if entry.proven or self.own.starts_empty(entry.path):
+            return CHANGED_BYTES_MAX
+        return REACHED_BYTES_MAX if entry.reached else SLOT_BYTES_MAX
+
+    def _dump(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
+        """Return the slot with its data. A value that has another name is sent as a reference to that."""
+        variables = self._variables
+        is_from_program = entry.assigned or (entry.proven and self.own is not None and path[0] not in self.own.rebound)
+        name = None if is_frozen(value) else variables.exports.name_of(value)
+        if name is None and (is_defined_by_script(value) or (is_from_program and not is_frozen(value))):
+            name = variables.name_of(value)
+        is_alias = name not in (None, (self.name, *path)) and not (slot.action is Action.REFILL and entry.assigned)
+        by_value = by_value or (type(value) is types.FunctionType and original_name(value) is None)
+        root = Contents(value) if type(value) in CONTAINERS else value
+        is_named = issubclass(type(value), type | types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
+        is_inherited = variables.inheritance is not None and variables.inheritance.surveying
+        pickler = Pickler(
+            GLOBAL,
+            variables.names,
+            root=Root(UNNAMED, 1, root) if by_value or not is_named else None,
+            lenient=True,
+            bytes_max=self._limit(entry),
+            inheritance=variables.inheritance,
+            find_name=functools.partial(_name_in_slot, variables, entry.assigned),
+            override=_withhold_resource if is_inherited or not is_from_program else None,
+        )
+        if name is not None and is_alias:
+            pickler.refer(name)
+            # A runner may replace the other object when its content changes, so each reading counts as a new one.
+            action = Action.KEEP if slot.action is Action.KEEP else Action.REPLACE
+            slot = slot._replace(action=action, data=plain_pickle(Reference(name)), serial=next(_serials))
+        else:
+            slot = slot._replace(data=pickler.dumps(root))
+        entry.reads += pickler.reads
+        entry.code += pickler.code
+        track_names(entry.detector, pickler)
+        held, _ = track_code(entry.detector, pickler)
+        if is_frozen(value) and slot.action is not Action.KEEP:
+            for part in held:
+                if type(part) in CONTAINERS:
+                    self._track_content(entry, part, slot, True)
+        return slot
+
+
+_NOT_EXPORTED: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, enum.Enum)
+
+
+@functools.lru_cache(maxsize=1024)
+def _slot_of_import(value: Any) -> Slot:
+    """Return the slot of a module, or of an importable function or class. Many modules import the same ones."""
+    if type(value) is types.ModuleType:
+        data = plain_pickle(Evaluated(importlib.import_module, value.__name__))
+    else:
+        data = plain_pickle(value)
+    return Slot(Action.REPLACE, data, False, mark_of(value), id(value))
+
+
+def _is_data(value: Any, detailed: bool) -> bool:
+    """Return whether a value is described by its content."""
+    kind = type(value)
+    module = str(kind.__module__)
+    if kind is types.MethodType or kind is types.BuiltinMethodType:
+        owner = value.__self__
+        return type(owner) is types.ModuleType or (detailed and _is_data(owner, False))
+    if kind in (types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias) or module == "typing":
+        return False
+    if module in _DATA_MODULES or is_frozen(value) or is_defined_by_program(kind):
+        return True
+    return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and kind.__name__ != "memmap"
+
+
+def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalName | None:
+    """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
+    return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
+
+
+def _withhold_resource(pickler: Pickler, value: Any) -> Any:
+    """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
+    package = str(type(value).__module__).partition(".")[0]
+    logger = getattr(sys.modules.get("logging"), "Logger", ())  # it is pickled by name; `logs` sends its handlers
+    stays = package in ("multiprocessing", "zcluster", "logging")
+    if stays and not isinstance(value, (Contents, Evaluated, Reference, logger)):
+        return Unavailable, (f"a {type(value).__name__} of {package} is not available here. {REMEDY}",)
+    return pickler.reduce(value)
