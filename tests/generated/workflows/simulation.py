@@ -193,12 +193,12 @@ class Life(Store):
         data = KEYS.data("job", self.job().record)
         steps.run(self.client.kv, messages.send(KEYS, data, name, records.encode(value), None))
 
-    def run_once(self, function: Callable[..., Any]) -> records.JobRecord:
+    def run_once(self, function: Callable[..., Any], *, skip_delays: bool = False) -> records.JobRecord:
         """Let the time pass for which the job waits, run it, and return its new record."""
         record = self.job().record
         signal = KEYS.signal(KEYS.data("job", record).ref, record.wait.signal if record.wait else "")
         is_expired = bool(record.due) and signal not in self.data
-        if is_expired:
+        if is_expired and not skip_delays:
             self.seconds = max(self.seconds, (record.due - EPOCH) / 1e9)
         self._commit(transitions.claim(KEYS, self.job(), "runner", POLICY, is_expired, self.now()))
         with self.process():

@@ -271,6 +271,22 @@ def test_equal_timeouts_are_replayed_in_any_order_of_tasks() -> None:
     assert (enqueued(flow).finish(flow), len(effects)) == ([*"1234", *["late"] * 4], 8)
 
 
+def test_skipping_delays_also_skips_to_the_timeouts_around_sleeps() -> None:
+    async def limited(name: str) -> None:
+        life.seconds += 0.001
+        async with asyncio.timeout(DAY):
+            await nap(name, 2 * DAY)
+
+    @job
+    async def flow() -> list:
+        return [type(end).__name__ for end in await asyncio.gather(limited("a"), limited("b"), return_exceptions=True)]
+
+    life = enqueued(flow)
+    life.run_once(flow)
+    life.run_once(flow, skip_delays=True)
+    assert (life.result(), life.seconds < 10) == (["TimeoutError"] * 2, True)
+
+
 def test_a_stop_from_outside_is_not_stored_as_a_cancellation() -> None:
     async def stop_once(main: asyncio.Task) -> str:
         if "stop" not in effects:

@@ -59,7 +59,7 @@ class Timer(asyncio.TimerHandle):
         return f"timer {self.turn} {kind} {self.delay:.4f}"
 
     def cancel(self) -> None:
-        self._timers.remove(self)
+        self._timers.withdraw(self)
         super().cancel()
 
     def call(self) -> None:
@@ -104,6 +104,15 @@ class Timers:
         self.due.pop(id(timer), None)
         if timer.alarm is not None:
             timer.alarm.cancel()
+
+    def withdraw(self, timer: Timer) -> None:
+        """Remove a cancelled timer. Those that are due may have waited to fire together with it."""
+        self.remove(timer)
+        if self.due:
+            first = next(iter(self.due.values()))
+            if first.alarm is not None:
+                first.alarm.cancel()
+            first.alarm = self.loop.call_at(self.loop.time(), self._ring, first)
 
     def fire(self, timer: Timer) -> None:
         self.remove(timer)
@@ -150,6 +159,8 @@ class Timers:
         deadlines = history.deadlines.pop(place, None)
         if deadlines is None:
             return
+        if reached > time.time_ns():  # a test has skipped the wait, also for timers that fire together with this one
+            reached += round(TOGETHER_S * SECOND)
         for timer, number in self._numbered():
             at = deadlines.get((timer.name, number))
             if at is None or timer.alarm is None:
