@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 import threading
 import time
 import types
@@ -58,6 +59,7 @@ from zcluster.shipping.setup.environment import Environment
 from zcluster.shipping.setup.module_reach import EVERY
 from zcluster.shipping.setup.own_modules import is_own_function
 from zcluster.shipping.setup.preparation import SetupDescriber, key_of
+from zcluster.shipping.setup.settings import Probe
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
 from zcluster.transport import liveness
@@ -76,6 +78,8 @@ _BY_VALUE: Final = rebuild.make_function.__module__.encode()  # the module's nam
 """Occurs in every pickle that contains code, or refers to a global or to a scattered value."""
 _NAMED: Final = pickle.STACK_GLOBAL + pickle.MEMOIZE
 """Occurs in every pickle that names a function or a class."""
+_NAME: Final = re.compile(rb"\x8c.[\w.]+\x94(?:\x8c.[\w.]+\x94)?\x93", re.DOTALL)
+"""Such a name, with its module unless the pickle has spelled that before."""
 _MODULE: Final = b"subimport"
 """Occurs in every pickle that contains a module."""
 
@@ -121,6 +125,7 @@ class Compared:
     def __init__(self) -> None:
         self.code: set[object] = set()
         self.context: ResolvedContext | None = None
+        self.detector: ChangeDetector | None = None
 
 
 class Program:
@@ -181,6 +186,7 @@ class Program:
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._cached: dict[int, _CachedCall] = {}
+        self._cached_arguments: dict[object, ChangeDetector] = {}  # by the context and the names in their pickle
         self._selector = Selector(self._variables, self._setup, on_replaced=self._cached.clear)
         self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
@@ -307,7 +313,12 @@ class Program:
         finally:
             current.futures = outer
         if futures or data.find(_NAMED) >= 0 or data.find(payload.BY_NAME) >= 0:
-            prepared = self._widen(prepared, data, references or References(), bool(futures), compared or Compared())
+            if references is None and compared is None and not futures:
+                prepared = self._widen_quickly(prepared, data)
+            else:
+                prepared = self._widen(
+                    prepared, data, references or References(), bool(futures), compared or Compared()
+                )
         if views is None:
             return prepared, data, None
         if files is None:
@@ -399,6 +410,7 @@ class Program:
         """Prepare each call again, because the set-up has changed."""
         self._variables.scan()
         self._selector.follow_setup()
+        self._cached_arguments.clear()
         self._cached.clear()
 
     def _forget_modules(self, gone: set[str]) -> None:
@@ -614,6 +626,25 @@ class Program:
         return context
 
     # -- arguments that refer to the program ---------------------------------------------------------------------------
+    def _widen_quickly(self, prepared: PreparedCall, data: bytes) -> PreparedCall:
+        """Do `_widen` for a standard pickle, unless earlier arguments of the same classes reach nothing new."""
+        names = _NAME.findall(data) if len(data) <= payload.SHORT_MAX else []
+        key = (prepared.context.wire.key, *names) if names and len(names) == data.count(_NAMED) else None
+        detector = self._cached_arguments.get(key)
+        if detector is not None and detector.all_unchanged():
+            return prepared
+        compared = Compared()
+        with _lock:
+            widened = self._widen(prepared, data, References(), False, compared)
+            if key is not None and widened.context is prepared.context:
+                if len(self._cached_arguments) >= TARGETS_MAX:
+                    self._cached_arguments.clear()
+                detector = self._cached_arguments[key] = ChangeDetector()
+                detector.add_part(Probe.unchanged, self._setup.probe, True)
+                if compared.detector is not None:
+                    detector.add(compared.detector)
+        return widened
+
     @shielded
     def _widen(
         self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool, compared: Compared
@@ -650,7 +681,7 @@ class Program:
         if has_inputs:
             self._setup.follow_all()
         if keys:
-            self._follow(code, reads, Reach.CODE, references.handles, with_settings=False)
+            compared.detector = self._follow(code, reads, Reach.CODE, references.handles, with_settings=False)
         return True
 
     def _named_in(self, data: bytes) -> list[GlobalName]:
