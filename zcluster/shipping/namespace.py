@@ -41,8 +41,8 @@ from zcluster.shipping.pickling.modules import enter_script, forget_old_scripts,
 from zcluster.shipping.pickling.pickler import RESULT, Pickler
 from zcluster.shipping.pickling.plain import Evaluated, Keep, plain_pickle
 from zcluster.shipping.setup import environment, logs, own_modules, settings
+from zcluster.shipping.setup.applying import SetupApplier
 from zcluster.shipping.setup.environment import EnvironmentDescription
-from zcluster.shipping.setup.preparation import SetupApplier
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import UNPREPARED, Buffers, Context, Definition
 from zcluster.tasks.shared_files import RunnerFiles

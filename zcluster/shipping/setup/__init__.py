@@ -3,7 +3,7 @@
 A child of `multiprocessing` inherits this state, or gets it by running the top of the script again. A runner does
 neither, so the program describes it. Most modules here have a half for the client and a half for the runner.
 
-    preparation            collects the next four in the client, and applies them in order in a runner
+    preparation, applying  collect the next four in the client, and apply them in order in a runner
       own_modules          the code of the program's own modules
       module_state         the attributes of modules, as a runner applies them
         module_reading     describing them in the program

@@ -425,7 +425,7 @@ class Template(Forker):
     def _import_modules(self) -> None:
         """Import the program's packages for its runners. Exit with EXIT_THREADS if one makes forking unsafe."""
         from zcluster.shipping.namespace import modules_to_preload, use_path
-        from zcluster.shipping.setup.preparation import fatal_imports
+        from zcluster.shipping.setup.applying import fatal_imports
 
         if self._uses_exec:
             return
