@@ -57,7 +57,11 @@ def _isolation(item: pytest.Item, *, has_cluster: bool = False) -> AbstractConte
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Warn if importing the tests has opened one of the developer's own clusters."""
+    """Note the modules' objects before any test patches them. Warn if an import has opened a developer's cluster."""
+    if any(not FIXTURES.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
+        from zcluster.shipping.setup.own_modules import note_objects
+
+        note_objects()
     if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, session.items)):
         from zcluster.testing.isolation import warn_of_imports
 

@@ -220,3 +220,21 @@ def test_each_run_of_a_page_has_its_own_globals_and_old_ones_are_dropped(tmp_pat
         assert len({visit() for visit in visits}) < 15
     """
     check(tmp_path, "", text)
+
+
+def test_the_first_test_cannot_reach_the_real_database_through_its_patch(tmp_path: Path) -> None:
+    module = "import sqlite3\ndatabase = sqlite3.connect('')\ndef ask(): return database.execute('select 1').fetchone()"
+    tests = """
+        import sqlite3, pytest, shop, zcluster
+        @pytest.mark.zcluster(nodes=1)
+        def test_patched(zcluster_cluster, monkeypatch):
+            monkeypatch.setattr(shop, "database", sqlite3.connect(""))
+            with zcluster_cluster.connect() as client:
+                with pytest.raises(zcluster.errors.Unpicklable, match="shop.database"):
+                    client.submit(shop.ask).result()
+                monkeypatch.undo()
+                assert client.submit(shop.ask).result() == (1,)
+    """
+    (tmp_path / "shop.py").write_text(module)
+    (tmp_path / "test_shop.py").write_text(textwrap.dedent(tests))
+    assert "1 passed" in script(tmp_path, "", "-m", "pytest")

@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple
 from zcluster.shipping import script
 from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
-from zcluster.shipping.pickling.value_types import own_attributes
+from zcluster.shipping.pickling.value_types import is_frozen, own_attributes
 from zcluster.shipping.script import is_installed, is_own_file
-from zcluster.shipping.setup.module_state import SlotPath, layers_of
+from zcluster.shipping.setup.module_state import SlotPath, layers_of, mark_of
 
 PACKAGE_MODULES_MAX: Final = 300
 """A package with compiled extensions and more loaded modules is a library, even if it is installed as editable."""
@@ -269,6 +269,16 @@ def read(name: str, module: types.ModuleType) -> OwnModule:
     if reloads not in sys.meta_path:
         sys.meta_path.insert(0, reloads)
     return _known[name]
+
+
+def note_objects() -> None:
+    """Record the objects in the own modules, so that a replacement is noticed even if it precedes the first submit."""
+    for own in current().values():
+        values = vars(own.module).copy()
+        own.changed_names((), values)
+        for name, value in values.items():
+            if not is_frozen(value):
+                own.is_first((name,), mark_of(value), value)
 
 
 def _is_own(name: str, module: Any) -> bool:
