@@ -24,6 +24,7 @@ class CodeInfo:
         self.bytes = marshal.dumps(code)
         self.reads: dict[str, None] = {}
         self.loads: set[str] = set()
+        self.tested: set[str] = set()  # loaded for a condition
         self.stores: set[str] = set()
         self.stored_attributes: set[str] = set()
         self.strings: list[str] = []
@@ -35,11 +36,14 @@ class CodeInfo:
         import dis
 
         self.names.update(code.co_names)
-        for instruction in dis.get_instructions(code):
+        instructions = list(dis.get_instructions(code))
+        for position, instruction in enumerate(instructions):
             operation, name = instruction.opname, instruction.argval
             if operation in ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"):
                 self.reads[name] = None
                 self.loads.add(name)
+                if any("JUMP" in later.opname for later in instructions[position + 1 : position + 4]):
+                    self.tested.add(name)
             elif operation == "STORE_GLOBAL":
                 self.reads[name] = None
                 self.stores.add(name)

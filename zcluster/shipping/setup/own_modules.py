@@ -129,7 +129,7 @@ class OwnModule:
         if type(value) is not bool or path[0] not in self.rebound:
             return False
         for user in self.users_of(path[0]):
-            if path[0] in user.stores and path[0] in user.loads:
+            if path[0] in user.stores and path[0] in user.tested:
                 called = map(vars(self.module).get, user.loads)
                 if user.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
                     return True
