@@ -103,7 +103,7 @@ LOCAL = _paths(
     shipping.setup.applying shipping.setup.preparation
     shipping.setup.module_reach shipping.setup.module_reading
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
-    tasks.worker.output
+    tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
     """
 )
 """The places whose records and functions never leave their process."""

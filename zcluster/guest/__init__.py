@@ -1,6 +1,6 @@
 """Living in the process of a user's program, whose tests may replace parts of the interpreter.
 
-    fakes      what pyfakefs has replaced
+    fakes      what pyfakefs and freezegun have replaced
     unfaked    the real `os`, `fcntl` and `open`, for descriptors and for a cluster's files
     modules    keeping each module of zcluster loaded once, when a test resets `sys.modules`
     threads    background threads that outlive an exception

@@ -1,6 +1,6 @@
-"""What pyfakefs has replaced.
+"""What pyfakefs and freezegun have replaced.
 
-While it is active, `sys.modules` and the globals of all modules hold fakes in place of `os`, `Path` and others. At its
+Under pyfakefs, `sys.modules` and the globals of all modules hold fakes in place of `os`, `Path` and others. At its
 end it restores the modules that were loaded before, and removes the later ones from `sys.modules` with their fakes.
 
 zcluster never pauses pyfakefs. That would affect all threads, so a test could change real files.
@@ -12,6 +12,10 @@ import sys
 from importlib import import_module
 from types import MethodType, ModuleType
 
+TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` takes longer than this module
+if TYPE_CHECKING:
+    from typing import Any
+
 _FAKED_MODULES = {
     "FakeFcntlModule": "fcntl",
     "FakeIoModule": "io",
@@ -21,6 +25,21 @@ _FAKED_MODULES = {
     "FakeShutilModule": "shutil",
 }
 """The module for which each class of pyfakefs stands."""
+
+
+def real_type(kind: type) -> type:
+    """Return `datetime` or `date` for freezegun's subclass of it, and any other class as it is."""
+    if getattr(kind, "__module__", "") == "freezegun.api":
+        return kind.__bases__[0]
+    return kind
+
+
+def real_date(value: Any) -> Any:
+    """Return a `datetime` or a `date` as an instance of the real class, even if freezegun has made it."""
+    if real_type(type(value)) is type(value):
+        return value
+    _, arguments = value.__reduce_ex__(5)
+    return real_type(type(value))(*arguments)
 
 
 def is_of_pyfakefs(value: object) -> bool:

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.guest import fakes
+
 ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
@@ -26,7 +28,7 @@ def difference(value: Any, copy: Any, advice: str) -> str:
     The text holds no string or number of the value, which may be a secret.
     """
     kind = type(value)
-    if kind is not type(copy):
+    if kind is not type(copy) and fakes.real_type(kind) is not fakes.real_type(type(copy)):
         if kind is int and type(copy) is float and value == copy:
             return ""
         return f"a {kind.__name__} becomes a {type(copy).__name__}. {advice}"

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.guest import fakes
 from zcluster.jobs.difference import ATOMS, is_model, model_fields, parts
 
 MARK: Final = "\0zcluster"
@@ -47,7 +48,7 @@ def pack(value: object) -> bytes:
     """
     data = pack_atoms(value)
     if b"\xff" in data and _has_zone(value):  # 0xff is the type of MessagePack's timestamps
-        builtins = msgspec.to_builtins(value, builtin_types=(*_BINARY, datetime), enc_hook=_to_plain)
+        builtins = msgspec.to_builtins(value, builtin_types=(*_BINARY, fakes.real_type(datetime)), enc_hook=_to_plain)
         return pack_atoms(_keep_zones(builtins))
     return data
 
@@ -58,6 +59,9 @@ def _to_plain(value: Any) -> object:
         return str(value)
     if isinstance(value, _Zoned):
         return msgspec.msgpack.Ext(_ZONED, f"{MARK}{value.moment.isoformat()} {_zone_name(value.moment)}".encode())
+    kind = type(value)
+    if fakes.real_type(kind) is not kind:
+        return fakes.real_date(value)
     if not is_model(value):
         raise TypeError(f"a {type(value).__name__} cannot be stored")
     try:
@@ -137,7 +141,7 @@ def _from_extension(code: int, data: memoryview) -> object:
     if code != _ZONED or not payload.startswith(_MARK_BYTES):
         return msgspec.msgpack.Ext(code, payload)
     text, _, zone = payload.removeprefix(_MARK_BYTES).decode().partition(" ")
-    return _in_zone(datetime.fromisoformat(text), zone)
+    return fakes.real_date(_in_zone(datetime.fromisoformat(text), zone))
 
 
 _decode_zones: Final = msgspec.msgpack.Decoder(ext_hook=_from_extension).decode
@@ -174,6 +178,8 @@ def _from_plain(notes: Notes, kind: Any, value: Any) -> object:
         return apply_notes(kind.model_validate(value, strict=False), notes.get(id(value)))
     if isinstance(kind, type) and issubclass(kind, PurePath):
         return kind(value)
+    if fakes.real_type(kind) is not kind:  # the annotation was evaluated under freezegun
+        return msgspec.convert(value, fakes.real_type(kind))
     return value  # msgspec checks that it is an instance
 
 

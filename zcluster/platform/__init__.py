@@ -3,6 +3,7 @@
     common      records, and functions that are the same in both modes
     linux       Linux mode: pidfds, epoll, eventfd, memfd, /proc, prctl, locks of open file descriptions
     portable    the same names from POSIX and psutil: poll, pipes, unlinked files, flock, a watcher thread
+    procfs      the identity of a process from /proc, for both modes on Linux
     libc, green helpers of these: calls into the C library, and epoll under gevent
 
 Imported by name:

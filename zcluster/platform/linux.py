@@ -18,8 +18,8 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from zcluster.guest.unfaked import fcntl, open, os
-from zcluster.platform import common
-from zcluster.platform.common import Life, Poller, Stat, Thread
+from zcluster.platform import common, procfs
+from zcluster.platform.common import Life, Poller, Thread
 
 if TYPE_CHECKING:
     import psutil
@@ -83,18 +83,7 @@ def _call(function: str, *arguments: int | bytes) -> int:
 
 # -- identity ---------------------------------------------------------------------------------------------------------
 boot_id = functools.cache(common.read_boot_id)
-
-
-def read_stat(pid: int) -> Stat | None:
-    try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            if b"\nTgid:\t%d\n" % pid not in file.read():
-                return None  # a thread's id has an entry too
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rsplit(b")", 1)[1].split()
-    except (FileNotFoundError, ProcessLookupError, IndexError):
-        return None
-    return Stat(fields[0] in (b"Z", b"X", b"x"), fields[0] == b"T", int(fields[3]), int(fields[19]), int(fields[1]))
+read_stat = procfs.read_stat
 
 
 def life(pid: int, start_ticks: int | None = None, namespace: str | None = None) -> Life:
@@ -106,27 +95,9 @@ def process_ids() -> list[int]:
     return [int(entry) for entry in os.listdir("/proc") if entry.isdigit()]
 
 
-def _read_words(pid: int, name: str) -> list[bytes]:
-    try:
-        with open(f"/proc/{pid}/{name}", "rb") as file:
-            content = file.read()
-    except OSError:
-        return []
-    return content.removesuffix(b"\0").split(b"\0") if content else []
-
-
-def command_line(pid: int) -> list[str]:
-    return [os.fsdecode(word) for word in _read_words(pid, "cmdline")]
-
-
-def environment_of(pid: int, prefix: str = "") -> dict[str, str]:
-    start = prefix.encode()
-    pairs = (os.fsdecode(word).partition("=") for word in _read_words(pid, "environ") if word.startswith(start))
-    return {name: value for name, _, value in pairs if name}
-
-
-def working_directory(pid: int) -> str:
-    return f"/proc/{pid}/cwd"
+command_line = procfs.command_line
+environment_of = procfs.environment_of
+working_directory = procfs.working_directory
 
 
 def root_directory(pid: int) -> str:

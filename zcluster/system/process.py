@@ -45,7 +45,7 @@ def require_real_files() -> None:
     modules.restore()
     if fakes.are_files_faked():
         raise NotSupported(
-            "a cluster cannot be started, changed or stopped while pyfakefs fakes the file system. Do that outside the "
+            "a cluster cannot be started or managed while pyfakefs fakes the file system. Do that outside the "
             "test, or between fs.pause() and fs.resume(). Clients work under pyfakefs"
         )
 

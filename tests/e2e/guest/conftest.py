@@ -10,6 +10,9 @@ import pytest
 
 import zcluster
 
+# Under pyfakefs, the import hook of an editable installation finds nothing.
+IMPORT_PATH = f"{Path(__file__).parent}:{Path(zcluster.__file__).parents[1]}"
+
 
 @pytest.fixture(scope="module")
 def cluster():
@@ -24,7 +27,7 @@ def run_program(cluster, tmp_path):
     def run(source):
         script = tmp_path / "program.py"
         script.write_text(dedent(source))
-        environment = os.environ | {"ZCLUSTER_NAME": str(cluster.directory), "PYTHONPATH": str(Path(__file__).parent)}
+        environment = os.environ | {"ZCLUSTER_NAME": str(cluster.directory), "PYTHONPATH": IMPORT_PATH}
         command = [sys.executable, script]
         ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
         if ended.returncode or ended.stderr:

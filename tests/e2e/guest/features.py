@@ -1,5 +1,6 @@
 """One use of each feature of a client. Imports are in the functions, so that a program decides when they happen."""
 
+import datetime
 import os
 
 WAIT_S = 60
@@ -43,6 +44,10 @@ def use_store(client):
 
 
 def send_invoice(number):
+    pass
+
+
+def remind(at: "datetime.datetime", days: "list[datetime.date]"):
     pass
 
 

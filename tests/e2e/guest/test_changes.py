@@ -58,7 +58,7 @@ def test_the_interpreter_differs_only_as_the_manual_says(run_program):
 
 def test_naming_an_error_changes_nothing_and_reads_no_other_sources(run_program):
     run_program("""
-        import concurrent.futures.process, sys, interpreter
+        import concurrent.futures.process, sys, typing, interpreter
 
         baseline = interpreter.Baseline()
         opened = []
@@ -67,5 +67,5 @@ def test_naming_an_error_changes_nothing_and_reads_no_other_sources(run_program)
 
         zcluster.Error, zcluster.WorkerDied
         assert len(opened) < 30, opened
-        assert not baseline.changes()
+        assert not baseline.changes(), baseline.changes()
     """)

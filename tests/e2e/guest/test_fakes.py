@@ -91,6 +91,38 @@ def test_a_job_after_a_frozen_future_has_the_real_time(run_program):
     """)
 
 
+def test_a_job_takes_frozen_dates(run_program):
+    run_program(f"""
+        {FAKES["freezegun"]}
+        import datetime, features, zcluster
+
+        def enqueue(zone):
+            moment = datetime.datetime.now(zone)
+            job = client.jobs.enqueue(remind, moment, [moment.date()])
+            assert job.info().args[1] == [moment.date().isoformat()]
+
+        with zcluster.connect() as client:
+            zones = [None, datetime.UTC, datetime.timezone(datetime.timedelta(hours=2))]
+            with fake():
+                remind = zcluster.job(features.remind)
+                for zone in zones:
+                    enqueue(zone)
+            for zone in zones:
+                enqueue(zone)
+    """)
+
+
+def test_portable_mode_takes_no_process_for_dead_in_a_fake_file_system(run_program, monkeypatch):
+    monkeypatch.setenv("ZCLUSTER_PLATFORM", "portable")
+    run_program(f"""
+        {FAKES["pyfakefs"]}
+        import zcluster
+
+        with fake(), zcluster.connect() as client:
+            client.kv.put("key", b"1")
+    """)
+
+
 def test_a_cluster_is_neither_started_nor_half_closed_in_a_fake_file_system(run_program):
     run_program(f"""
         {FAKES["pyfakefs"]}

@@ -60,7 +60,8 @@ def test_modes_have_the_same_interface():
 
     def interface(module):
         public = {name: value for name, value in vars(module).items() if name[0] != "_" and callable(value)}
-        return {name: parameters(one) for name, one in public.items() if one.__module__.startswith(module.__name__)}
+        homes = (module.__name__, "zcluster.platform.procfs")
+        return {name: parameters(one) for name, one in public.items() if one.__module__.startswith(homes)}
 
     of_linux, of_portable = interface(linux), interface(portable)
     del of_linux["missing_facility"], of_portable["has_mark_file"], of_portable["boot_id"]

@@ -10,8 +10,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.errors import NotSupported
+from zcluster.guest import fakes
 from zcluster.guest.unfaked import os
-from zcluster.platform import common
+from zcluster.platform import common, procfs
 from zcluster.platform.common import TICKS_PER_SECOND, Life, Stat
 
 if TYPE_CHECKING:
@@ -57,12 +58,19 @@ def _start_seconds(process: Any) -> float:
             return created - booted
 
 
+def _is_psutil_blind() -> bool:
+    """Return whether pyfakefs hides /proc, so that psutil would take every process for dead."""
+    return sys.platform == "linux" and fakes.are_files_faked()
+
+
 def read_stat(pid: int) -> Stat | None:
     """The state of a process; None if none can be seen.
 
     Raises:
         OSError: If the system refuses to tell.
     """
+    if _is_psutil_blind():
+        return procfs.read_stat(pid)
     import psutil
 
     try:
@@ -97,6 +105,8 @@ def life(pid: int, start_ticks: int | None = None, namespace: str | None = None)
 
 def _ask(pid: int, question: Callable[[psutil.Process], _T], unknown: _T) -> _T:
     """Return `question(process)` for the process with this id, or `unknown` if it is gone or hidden."""
+    if _is_psutil_blind():
+        return unknown
     import psutil
 
     try:
@@ -118,6 +128,8 @@ def command_line(pid: int) -> list[str]:
     In a framework build for macOS, `python` is a launcher: it replaces itself by the program in the framework, and
     puts that program's path first. Only the launcher's path tells the virtual environment, so it is put back.
     """
+    if _is_psutil_blind():
+        return procfs.command_line(pid)
     arguments: list[str] = _ask(pid, lambda process: process.cmdline(), [])
     if arguments and _FRAMEWORK_PROGRAM in arguments[0]:
         arguments[0] = environment_of(pid, _LAUNCHER_VARIABLE).get(_LAUNCHER_VARIABLE, arguments[0])
@@ -126,12 +138,16 @@ def command_line(pid: int) -> list[str]:
 
 def environment_of(pid: int, prefix: str = "") -> dict[str, str]:
     """The variables with a prefix that a process was started with; none if they cannot be read."""
+    if _is_psutil_blind():
+        return procfs.environment_of(pid, prefix)
     variables: dict[str, str] = _ask(pid, lambda process: process.environ(), {})
     return {name: value for name, value in variables.items() if name.startswith(prefix)}
 
 
 def working_directory(pid: int) -> str:
     """A path that leads to the working directory of a process, or to nothing if that is gone or unknown."""
+    if _is_psutil_blind():
+        return procfs.working_directory(pid)
     return _ask(pid, lambda process: process.cwd(), "") or os.devnull + "/unknown"
 
 
