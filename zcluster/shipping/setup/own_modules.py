@@ -126,7 +126,7 @@ class OwnModule:
 
     def is_flag_of_outside_work(self, path: SlotPath, value: Any) -> bool:
         """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""
-        if type(value) is not bool or path[0] not in self.rebound:
+        if type(value) is not bool or len(path) > 1 or path[0] not in self.rebound:
             return False
         for user in self.users_of(path[0]):
             if path[0] in user.stores and path[0] in user.tested:
