@@ -27,7 +27,7 @@ import hashlib
 import re
 import shlex
 import stat
-from pathlib import Path
+from pathlib import Path, PosixPath
 from typing import Any, Final, Literal, get_args
 
 import msgspec
@@ -178,7 +178,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def path(self) -> Path:
-        return Path(self.directory)
+        return PosixPath(self.directory)  # `Path()` fails on a client's thread while pyfakefs starts or ends
 
     @property
     def leader_word(self) -> str:
@@ -634,7 +634,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         FormatTooNew: The data was written by a newer version of zcluster.
         InvalidInput: Damaged, or not ours.
     """
-    path = Path(directory) / "cluster.json"
+    path = PosixPath(directory) / "cluster.json"
     try:
         raw = read_bytes(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -660,7 +660,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
             f"{path} is damaged ({error}); restore it from a copy, or discard the cluster with its data: "
             f"{command(Path(directory))} down --purge"
         ) from None
-    return _as_it_lies(spec, Path(directory).absolute())
+    return _as_it_lies(spec, PosixPath(directory).absolute())
 
 
 def _as_it_lies(spec: ClusterSpec, directory: Path) -> ClusterSpec:

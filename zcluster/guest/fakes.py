@@ -66,26 +66,29 @@ def import_real(name: str) -> ModuleType:
 
 
 def replace_old_fakes(module: ModuleType) -> None:
-    """Replace the fakes among a module's globals by what an import gives now: real objects, or a later test's fakes."""
+    """Replace the fakes among a module's globals by what an import gives now: real objects, or a later test's fakes.
+
+    `Path` becomes `PosixPath`. A later pyfakefs may overlook the module, and the real `Path()` fails under it.
+    """
     namespace = vars(module)
     for name, value in list(namespace.items()):
         if is_of_pyfakefs(value):
             namespace[name] = _successor_of(value)
         elif issubclass(type(value), type) and getattr(value, "__module__", "") == "pyfakefs.fake_pathlib":
-            namespace[name] = getattr(import_module("pathlib"), value.__name__.removeprefix("Fake"), value)
+            namespace[name] = getattr(import_real("pathlib"), value.__name__.replace("FakePath", "PosixPath"), value)
         elif type(value) is MethodType and is_of_pyfakefs(value.__self__):
             namespace[name] = getattr(_successor_of(value.__self__), value.__name__)
 
 
 def _successor_of(fake: object) -> object:
-    pathlib = import_module("pathlib")
+    pathlib = import_real("pathlib")
     kind = type(fake).__name__
     if kind in _FAKED_MODULES:
         return import_module(_FAKED_MODULES[kind])
     if kind == "FakePathModule":
         return import_module("os").path
     if kind == "FakePathlibPathModule":
-        return pathlib.Path
+        return pathlib.PosixPath
     if kind == "PosixPath":
-        return pathlib.Path(str(fake))
+        return pathlib.PosixPath(str(fake))
     return fake

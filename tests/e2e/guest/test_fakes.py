@@ -33,6 +33,21 @@ def test_an_error_that_was_named_under_a_fake_stays_the_same_class(run_program):
     """)
 
 
+def test_modules_that_pyfakefs_has_overlooked_work_in_later_tests(run_program):
+    """The third test caches the modules while they hold the fakes of the second, so the fourth patches none."""
+    run_program(f"""
+        {FAKES["pyfakefs"]}
+        import zcluster
+
+        for _ in range(3):
+            with fake():
+                zcluster.connect().close()
+        zcluster.connect().close()
+        with fake(), zcluster.connect() as client:
+            client.kv.put("key", b"1")
+    """)
+
+
 def test_a_program_can_still_import_a_new_copy_of_a_library(run_program):
     run_program("""
         import sys, zcluster
