@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 import math
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 import zcluster
+from tests.polling import until
 from tests.unit.groups import memory
 from zcluster.apps.consuming import MemberLoop
 from zcluster.apps.parts import declaration_of
@@ -107,6 +109,28 @@ def test_an_exception_after_the_transaction_is_reported(client, caplog):
     assert deploy(client, consume) == ["ValueError: late"]
     assert "committed offsets 0 to 4 of partition 0 before its function failed with ValueError: late" in caplog.text
     assert billed(client)[0] == 1
+
+
+def test_a_transaction_after_the_function_has_returned_is_reported(client, caplog):
+    batches = []
+    notes = []
+
+    @zcluster.consumer("orders", group="billing")
+    def consume(batch):
+        batches.append(batch)
+
+    loop = MemberLoop(client, declaration_of(consume), consume, notes.append, "first")
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(loop.run)
+        try:
+            until(lambda: any(note.event == "committed" for note in notes))
+            for record in batches[0][:]:
+                with pytest.raises(InvalidInput):
+                    bill(batches[0], record)
+            assert caplog.text.count("wait for its threads and tasks") == 1
+            until(lambda: any("committed offsets 0 to 4 of partition 0" in note.text for note in notes))
+        finally:
+            loop.leave()
 
 
 def test_single_records_last_until_the_next_deploy(client):

@@ -6,6 +6,7 @@ Nothing tells which records a transaction is meant for, so these rules hold for 
   * The first transaction commits the whole batch, as *unconfirmed*. The function's return confirms it. After a failure
     the batch cannot come again, since that would repeat the transaction, so the group stores a `Doubt`.
   * A second transaction first takes the commit back. The group then gets single records until the next deploy.
+  * A transaction that begins after the return is refused. Nobody may see that error, so the group stores a `Doubt`.
 
     WHOLE --a second transaction--> DIVIDED --the first was applied--> SHARED
                                             '-it was not-------------> REFUSED
@@ -56,6 +57,7 @@ class Attempt:
         self._transactions = 0
         self._open_transactions = 0
         self._is_closed = False
+        self._has_late_transaction = False
         self._failure: BaseException | None = None  # of the function
         self._transaction_error: BaseException | None = None  # the first one, which the function may have caught
 
@@ -78,6 +80,9 @@ class Attempt:
     def transacting(self) -> Iterator[None]:
         """Surround one transaction, from before `begin` until after `finish`."""
         with self._lock:
+            if self._is_closed and self._failure is None and not self._has_late_transaction:
+                self._has_late_transaction = True
+                self._member.report_late_transaction(self._delivery)
             self.check_running()
             if self._open_transactions or self.is_committed:
                 self.divide()

@@ -16,6 +16,7 @@ has taken one of them. To *forget* a partition is to drop it from memory, whatev
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -60,7 +61,13 @@ from zcluster.streams.groups.layout import (
 )
 from zcluster.streams.groups.partition import UNKNOWN, Partition, backoff_s, pause_s
 from zcluster.streams.groups.rest import Bell, Rest, ThreadBell
-from zcluster.streams.groups.warnings import MEMBER_LOST, SINGLE_RECORDS, describe_doubt, list_warnings
+from zcluster.streams.groups.warnings import (
+    LATE_TRANSACTION,
+    MEMBER_LOST,
+    SINGLE_RECORDS,
+    describe_doubt,
+    list_warnings,
+)
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
 from zcluster.text.escaping import escape
@@ -179,6 +186,7 @@ class Member:
         self._is_quiet = False  # the last refresh has found no change, and no record has arrived since
         self._rest: Rest | None = None
         self._outstanding: Delivery | None = None
+        self._late: deque[Delivery] = deque()  # see `report_late_transaction`
 
     @property
     def consumer(self) -> str:
@@ -393,7 +401,7 @@ class Member:
         while True:
             self.bell.clear()
             now = self._clock()
-            if rest.keys_have_changed or self._has_moved or not self._lease.alive or now >= retry_at:
+            if rest.keys_have_changed or self._has_moved or self._late or not self._lease.alive or now >= retry_at:
                 return False
             if rest.has_record:  # the keys are as they were, so the record need not wait for a refresh
                 self._refresh_at = now + REFRESH_S
@@ -486,7 +494,7 @@ class Member:
         forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in self._held]
         if not (yield from self._take(state, forgotten + plan.take)):
             return False
-        if (yield from self._doubt_unconfirmed()):
+        if (yield from self._doubt_unconfirmed()) or (yield from self._doubt_late()):
             return False
         yield from self._release([self._held[number] for number in plan.give_up])
         yield from self._store(
@@ -805,6 +813,31 @@ class Member:
                 yield from self._store_doubt(partition, Doubt(self.deploy_id, *offsets, MEMBER_LOST))
                 return True
         return False
+
+    def report_late_transaction(self, delivery: Delivery) -> None:
+        """Log a transaction that began after its function had returned, and have a doubt stored. For any thread."""
+        LOGGER.warning(
+            "%s refuses a transaction for offsets %d to %d of partition %d, because the function has returned. "
+            "Let the function wait for its threads and tasks",
+            self._keys,
+            delivery.records[0].offset,
+            delivery.records[-1].offset,
+            delivery.partition.number,
+        )
+        self._late.append(delivery)
+        self.bell.ring()
+
+    def _doubt_late(self) -> Steps[bool]:
+        """Store the doubt of one late transaction, unless its partition has moved on. Return whether there was one."""
+        if not self._late:
+            return False
+        delivery = self._late[0]
+        partition = self._held.get(delivery.partition.number)
+        if delivery.committed and partition is not None:
+            doubt = Doubt(self.deploy_id, delivery.records[0].offset, delivery.records[-1].offset, LATE_TRANSACTION)
+            yield from self._store_doubt(partition, doubt)
+        self._late.popleft()
+        return True
 
     def _store_doubt(self, partition: Partition, doubt: Doubt) -> Steps[None]:
         assert self._state is not None

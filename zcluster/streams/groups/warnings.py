@@ -7,9 +7,10 @@ from typing import Final
 from zcluster.streams.groups.layout import Doubt, GroupState, Keys
 
 MEMBER_LOST: Final = "before its member died or lost the partition"
+LATE_TRANSACTION: Final = "when its function returned, and refused a later transaction of a thread or task"
 SINGLE_RECORDS: Final = (
-    "gets one record at a time until the next deploy, because its function uses more than one transaction for a batch. "
-    "Put all writes into one batch.transaction(), or set batch_size=1"
+    "gets one record at a time until the next deploy, because its function uses more than one transaction for a batch, "
+    "or one while it iterates over the batch. Put all writes into one batch.transaction(), or set batch_size=1"
 )
 
 
