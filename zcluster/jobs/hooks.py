@@ -105,6 +105,9 @@ def around(function: Function | Work, *more: Work) -> Function:
 def _register_around(kinds: tuple[Work, ...], function: F) -> F:
     if not _is_generator(function):
         raise WrongType(f"around takes a generator function, which yields where the job runs; not {function!r}")
+    for earlier_key, hook in _around_hooks.values():
+        if hook is function:  # decorators are stacked
+            kinds = (kinds or ("jobs",)) + (_chosen_work[earlier_key] or ("jobs",))
     key = _register(_around_hooks, "around", function, ("run",))
     _chosen_work[key] = kinds
     return function

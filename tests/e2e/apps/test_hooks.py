@@ -35,7 +35,8 @@ def name_call(call):
     finally:
         session.reset(token)
 
-@around("consumers", "services")
+@around("services", "jobs")
+@around("consumers")
 async def commit_session(work):
     yield
     if hasattr(work, "partition") and any(record.value == b"bad" for record in work):
