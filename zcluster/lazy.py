@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.api import AsyncClient, Client, connect
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -21,10 +22,11 @@ _HOME_VARIABLE: Final = "ZCLUSTER_HOME"
 
 
 class _Connection(NamedTuple):
-    """An ordinary client, and the values of the environment variables that have chosen its cluster."""
+    """An ordinary client, the values of the variables that have chosen its cluster, and where its names have led."""
 
     client: Client
     environment: list[str | None]
+    places: list[Path]
 
 
 class LazyClient(Client):
@@ -67,11 +69,13 @@ class LazyClient(Client):
             return connection.client
         with self._lock():
             earlier = self._connection
-            if earlier is not None and earlier.environment == environment:
-                return earlier.client
             name, kv, streams = self._arguments
+            places = [find_directory(name), find_directory(kv or name)]
+            if earlier is not None and earlier.places == places:
+                self._connection = earlier._replace(environment=environment)
+                return earlier.client
             client = connect(name, kv=kv, streams=streams)
-            self._connection = _Connection(client, environment)
+            self._connection = _Connection(client, environment, places)
         if earlier is not None:
             earlier.client.close()
         return client

@@ -94,6 +94,8 @@ def test_a_lazy_client_connects_again_after_a_failure_and_after_close(monkeypatc
             with ThreadPoolExecutor(8) as threads:
                 (kv,) = set(threads.map(lambda _: client.kv, range(8)))
             assert client.options(retries=1).submit(lambda: stream.append(b"")).result(60) == 0
+            monkeypatch.setenv("ZCLUSTER_DIRECTORY", str(cluster.directory))
+            assert client.kv is kv
             client.close()
             with pytest.raises(zcluster.Closed):
                 kv.get("key")
