@@ -20,7 +20,7 @@ from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
-from zcluster.admin.readiness import check_restartable, wait_ready
+from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
@@ -154,7 +154,9 @@ class Cluster(Access):
         return resolve(self, selector, chooser=chooser)
 
     # -- acting -------------------------------------------------------------------------------------------------------
-    def _call_on(self, selector: str, verb: str, **arguments: Any) -> list[str]:
+    def _call_on(
+        self, selector: str, verb: str, announce: Callable[[str], None] = lambda name: None, **arguments: Any
+    ) -> list[str]:
         """Send a request for the selected processes, and return their names.
 
         A node may be removed between resolving the selector and sending the request, and may even be back before the
@@ -167,6 +169,8 @@ class Cluster(Access):
         refusals = 0
         while True:
             names = resolve(self, selector, to_start=verb == "start")  # a name that is gone for good is an error here
+            for name in names:
+                announce(name)
             try:
                 self.control.call(verb, targets=names, **arguments)
                 return names
@@ -268,9 +272,15 @@ class Cluster(Access):
                 raise InvalidInput(f"{name} is not a node; network faults apply to {', '.join(self.nodes)}")
         return names
 
-    def stop(self, selector: str = "all", *, timeout: float = 10.0) -> list[str]:
-        """Stop nodes cleanly, all by default. The router and the supervisor keep running; `down` stops them too."""
-        return self._call_on(selector, "stop", timeout_s=timeout, timeout=timeout + 10)
+    def stop(
+        self, selector: str = "all", *, timeout: float = 10.0, on_stop: Callable[[str], None] = lambda name: None
+    ) -> list[str]:
+        """Stop nodes cleanly, all by default. The router and the supervisor keep running; `down` stops them too.
+
+        Args:
+            on_stop: called with each selected name, before anything is stopped.
+        """
+        return self._call_on(selector, "stop", on_stop, timeout_s=timeout, timeout=timeout + 10)
 
     def start(self, selector: str = "all", *, wait: bool = False) -> list[str]:
         """Start nodes that are down. See `Node.start`.
@@ -282,6 +292,8 @@ class Cluster(Access):
         if wait:
             for name in names:
                 wait_ready(self, name)
+                if name in self.staying:
+                    wait_workers_of(self, name)
         return names
 
     def restart(
@@ -291,7 +303,7 @@ class Cluster(Access):
         timeout: float = 10.0,
         progress: Callable[[str, float | None], None] = lambda name, seconds: None,
     ) -> list[str]:
-        """Restart nodes one at a time, waiting after each until it responds and there is a leader.
+        """Restart nodes one at a time, waiting after each until it and its workers respond and there is a leader.
 
         "all" excludes nodes that are being removed, and "jobs" the job runners that retire. After an upgrade, "all"
         also restarts the router, and the job runners if the task protocol has changed. A job runner counts as
@@ -328,6 +340,8 @@ class Cluster(Access):
                 self.wait_restarted(name)
                 if look(self, measured=False).quorum:
                     self.wait_leader(30)
+                if name in self.staying:
+                    wait_workers_of(self, name)
             else:
                 wait_ready(self, name)
             progress(name, monotonic() - began)

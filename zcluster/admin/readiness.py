@@ -19,6 +19,8 @@ from zcluster.status.records import Status
 from zcluster.status.replies import JobRunner
 from zcluster.system import deployments
 from zcluster.system.env_file import read_env_file
+from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.queries import PROTOCOL_FIELD
 from zcluster.text.formatting import duration_text
 
 START_S: Final = 600.0
@@ -64,6 +66,17 @@ def wait_ready(access: Access, name: str) -> None:
         for _ in _polls(access, name):
             if _has_started(access, name):
                 return
+
+
+def wait_workers_of(access: Access, node: str) -> None:
+    """Wait for a node's workers, unless the router could not admit them. The errors are those of `wait_ready`."""
+    workers = access.spec.worker_names(node)
+    if not workers or access.identity("router") is None:
+        return
+    router = access.ask_status(["router"]).router
+    if router is not None and router.sent.get(PROTOCOL_FIELD) == PROTOCOL:  # an upgrade restarts the router last
+        for worker in workers:
+            wait_ready(access, worker)
 
 
 def _polls(access: Access, name: str) -> Iterator[None]:

@@ -1,32 +1,77 @@
 """Let the jobs and tasks with `rerun=False` end before their process is restarted, which would fail them.
 
 The process is told to take no new work, so a busy queue cannot prolong the wait. If the command is interrupted, the
-process still finishes its work and exits, and the supervisor starts it again.
+process still finishes its work and exits, and the supervisor starts it again. An explicit `stop` or `restart` only
+warns, because it must also end a job that hangs.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
 from typing import Final
 
 from zcluster.admin.access import Access
 from zcluster.api import Client
 from zcluster.coordination.steps import run
+from zcluster.errors import Error
 from zcluster.jobs import calls
 from zcluster.jobs.records import JOB, QueueKeys
+from zcluster.platform.clock import monotonic
 from zcluster.system import deployments
-from zcluster.system.process import Process
+from zcluster.system.process import Identity, Process
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN
 from zcluster.tasks.running import FINISH, flags_of_running
 
 POLL_S: Final = 0.1
+LOOK_S: Final = 3.0
+"""A store that does not answer must not hold up a restart, which may be its cure."""
 SETTLE_S: Final = 0.5
 """The time for a process to act on its signal. An idle one exits sooner."""
 
 OnWait = Callable[[str], None]
 """Called with a description of the work that is waited for."""
+
+
+def interruption_warnings(access: Access, name: str) -> list[str]:
+    """Return a warning for each job or task with `rerun=False` that a stop of this node or process would interrupt."""
+    try:
+        return [f"{work}; it fails unless it ends before {name} stops" for work in _work_in_hand(access, name)]
+    except Error as error:
+        return [f"cannot tell whether {name} runs a job with rerun=False, which would fail: {error}"]
+
+
+def _work_in_hand(access: Access, name: str) -> Iterator[str]:
+    identity = access.identity(name)
+    if identity is None:
+        return
+    if identity.kind == "replica":
+        for worker in access.spec.worker_names(name):
+            yield from _work_in_hand(access, worker)
+    elif identity.kind == "worker" and _has_unrepeatable_task(access, identity):
+        yield _describe_task(name)
+    elif identity.kind == deployments.JOBS:
+        report = deployments.read_report(access.directory, name)
+        if report is None or not report.functions:
+            return
+        with Client(access.spec) as client:
+            for job in run(client.kv, calls.select("running", None, None, None), monotonic() + LOOK_S):
+                if job.record.function in report.functions and _is_under_way(client, job):
+                    yield _describe_job(job)
+
+
+def _describe_task(worker: str) -> str:
+    return f"{worker} is running a job or task with rerun=False"
+
+
+def _describe_job(job: calls.StoredJob) -> str:
+    return f"the job {job.id} of {job.record.function} has rerun=False"
+
+
+def _has_unrepeatable_task(access: Access, worker: Identity) -> bool:
+    flags = flags_of_running(access.directory / "run", worker.name, worker.pid) or 0
+    return bool(flags & (NO_RERUN | MUST_FINISH))
 
 
 def finish_unrepeatable(access: Access, name: str, on_wait: OnWait) -> bool:
@@ -46,17 +91,11 @@ def finish_unrepeatable(access: Access, name: str, on_wait: OnWait) -> bool:
 
 
 def _finish_task(access: Access, worker: Process, on_wait: OnWait) -> None:
-    name = worker.identity.name
-
-    def must_wait() -> bool:
-        flags = flags_of_running(access.directory / "run", name, worker.pid) or 0
-        return bool(flags & (NO_RERUN | MUST_FINISH))
-
     worker.signal_leader(FINISH)
-    if worker.exited(SETTLE_S) or not must_wait():
+    if worker.exited(SETTLE_S) or not _has_unrepeatable_task(access, worker.identity):
         return
-    on_wait(f"{name} is running a job or task with rerun=False")
-    while must_wait() and not worker.exited():
+    on_wait(_describe_task(worker.identity.name))
+    while _has_unrepeatable_task(access, worker.identity) and not worker.exited():
         time.sleep(POLL_S)
 
 
@@ -76,7 +115,7 @@ def _wait_for_jobs(client: Client, runner: Process, functions: Collection[str], 
     """Wait for the runs with `rerun=False` of these functions that are under way now."""
     for job in run(client.kv, calls.select("running", None, None, None)):
         if job.record.function in functions and _is_under_way(client, job):
-            on_wait(f"the job {job.id} of {job.record.function} has rerun=False")
+            on_wait(_describe_job(job))
             while _is_under_way(client, job) and not runner.exited():
                 time.sleep(POLL_S)
 

@@ -9,6 +9,7 @@ from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
 from zcluster.cli.shared.environments import warn_of_temporary_environment
 from zcluster.cli.shared.settings import warn_of_unused
+from zcluster.text.escaping import escape
 
 
 @verb("restart")
@@ -28,11 +29,15 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     You can also name a worker, router, gateway, or jobs for the deployed modules. Each must work again before the next
     is restarted; if it cannot, the command fails with the cause.
     """
+    from zcluster.admin.unrepeatable import interruption_warnings
+
     cluster = app.running_cluster()
     warn_of_unused(app)
 
     def show(name: str, seconds: float | None) -> None:
         if seconds is None:
+            for warning in interruption_warnings(cluster, name):
+                app.say(escape(f"warning: {warning}"))
             app.transient(f"   restarting {name} …")
         else:
             app.step(f"{name} restarted", "", seconds)

@@ -9,6 +9,7 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
+from zcluster.text.escaping import escape
 
 KEEP_STOPPED: Final = {"jobs": "jobs undeploy", "gateway": "config set gateway 0", "router": "down"}
 
@@ -26,9 +27,16 @@ KEEP_STOPPED: Final = {"jobs": "jobs undeploy", "gateway": "config set gateway 0
 @pass_app
 def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     """Stop nodes cleanly, all by default; they stay down until `start`. Other processes start again at once."""
+    from zcluster.admin.unrepeatable import interruption_warnings
+
     selector = ",".join(nodes) or "all"
     cluster = app.running_cluster(f"{selector} to stop")
-    names = cluster.stop(selector, timeout=timeout)
+
+    def warn(name: str) -> None:
+        for warning in interruption_warnings(cluster, name):
+            app.say(escape(f"warning: {warning}"))
+
+    names = cluster.stop(selector, timeout=timeout, on_stop=warn)
     down = [name for name in names if name in cluster.nodes]
     if down:
         again = "start" if len(down) == len(cluster.nodes) else f"start {' '.join(down)}"

@@ -44,6 +44,12 @@ class Prices:
     def database(self):
         return DATABASE
 """
+SLOW_WORKERS = """
+import sys, time
+
+if "zcluster.tasks.worker" in sys.orig_argv:
+    time.sleep(2)
+"""
 
 
 @pytest.fixture
@@ -87,6 +93,17 @@ def test_commands_report_what_became_of_other_processes(cluster: zcluster.LocalC
     assert "n1 cannot start" in z("start", "n1", code=4).stderr
 
 
+def test_a_node_counts_as_started_when_its_workers_are_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SLOW_WORKERS)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster:
+        for commands in (["restart"], ["stop", "start"]):
+            for command in commands:
+                z("-c", str(cluster.directory), command, "n1")
+            router = cluster.ask_status(["router"]).router
+            assert router is not None and len(router.workers) == 1
+
+
 @pytest.mark.parametrize(("setting", "value"), [("attempts_max", 5), ("worker_memory_bytes", 1 << 32)])
 def test_a_setting_waits_for_a_job_that_must_not_run_twice(
     cluster: zcluster.LocalCluster, setting: str, value: int
@@ -99,6 +116,16 @@ def test_a_setting_waits_for_a_job_that_must_not_run_twice(
         assert job.result(WAIT_S) == "charged"
     assert "jobs.1" in change.restarted
     assert cluster.status()["problems"] == []
+
+
+@pytest.mark.parametrize(("command", "options"), [("restart jobs", "--workers default=1"), ("stop n1", "")])
+def test_a_command_says_that_it_interrupts_a_job_that_must_not_run_twice(
+    cluster: zcluster.LocalCluster, command: str, options: str
+) -> None:
+    z("deploy", "shop", "--env-file", ".env", *options.split())
+    z("jobs", "enqueue", "shop:charge")
+    until(Path("begun").exists)
+    assert "rerun=False" in z(*command.split()).stderr
 
 
 def test_a_removed_worker_waits_for_a_job_that_must_not_run_twice(cluster: zcluster.LocalCluster) -> None:

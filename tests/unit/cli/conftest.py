@@ -242,7 +242,10 @@ class FakeCluster:
     def heal(self) -> dict[str, Any]:
         return {"healed": self._record("heal", "all")}
 
-    def stop(self, selector: str, *, timeout: float) -> list[str]:
+    def identity(self, name: str) -> None:
+        return None
+
+    def stop(self, selector: str, *, timeout: float, on_stop: Callable[[str], None]) -> list[str]:
         return self._record("stop", selector, timeout)
 
     def start(self, selector: str, *, wait: bool = False) -> list[str]:
