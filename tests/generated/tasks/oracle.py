@@ -36,11 +36,18 @@ def judge(function, expected, fetch_result):
     record(symptom, f"{name} called directly: {expected}; as a task: {actual} {message}")
 
 
+def opaque(function):
+    """Hide a function's source. zcluster would read it again for each call at the top of a script, which is slow."""
+    return lambda *args, **kwargs: function(*args, **kwargs)
+
+
+@opaque
 def check_submit(pool, function, *arguments):
     expected, _ = outcome(partial(function, *arguments))
     judge(function, expected, lambda: pool.submit(function, *arguments).result(TIMEOUT_S))
 
 
+@opaque
 def check_map(pool, function, *arguments):
     columns = [[argument] * 3 for argument in arguments]
     expected, _ = outcome(lambda: list(map(function, *columns)))

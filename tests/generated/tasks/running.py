@@ -18,7 +18,7 @@ from tests.generated.tasks import hosts, project
 from tests.generated.tasks.sequences import Steps, walk, without_steps
 
 HERE = Path(__file__).parent
-COMMON_MODULES = ["unittest.mock", "zcluster.api", "zcluster.executor", "zcluster.tasks.client.pool"]
+COMMON_MODULES = ["unittest.mock", "zcluster.api", "zcluster.executor", "zcluster.tasks.client.cluster"]
 PRELOADED = {
     "script": [],
     "ipython": [*COMMON_MODULES, "IPython.core.interactiveshell", "IPython.extensions.autoreload"],
