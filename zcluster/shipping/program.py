@@ -34,7 +34,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from zcluster.client.shield import reentered, shielded
+from zcluster.client.shield import lock_checks, reentered, run_users_code, shielded
 from zcluster.errors import Unpicklable
 from zcluster.shipping import calls, description, inputs, payload
 from zcluster.shipping.calls import Outcome
@@ -126,6 +126,13 @@ class Compared:
         self.code: set[object] = set()
         self.context: ResolvedContext | None = None
         self.detector: ChangeDetector | None = None
+
+
+def _holds_lock() -> bool:
+    return bool(_lock._is_owned())  # type: ignore[attr-defined]
+
+
+lock_checks.append(_holds_lock)
 
 
 class Program:
@@ -252,7 +259,7 @@ class Program:
     @shielded
     def _prepare_locked(self, function: Callable[..., Any], options: Options) -> PreparedCall:
         """Take the slow path under the lock. Raise if this thread holds the lock already, as a finalizer may."""
-        if _lock._is_owned():  # type: ignore[attr-defined]
+        if _holds_lock():
             raise reentered("submitting a task")
         with _lock:
             return self._prepare(function, options)
@@ -298,18 +305,13 @@ class Program:
         if not args and not kwargs:
             return prepared, payload.NO_ARGUMENTS, None
         args = payload.set_apart(args)
-        value = (args, kwargs) if kwargs else args
         references = None
         outer, current.futures = current.futures, futures  # `collecting`, inlined
         try:
-            data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
+            data, views = run_users_code(self._dump_arguments, prepared, args, kwargs)
             if data.find(_BY_VALUE) >= 0 or data.find(_MODULE) >= 0:  # faster than `in`
                 with recording() as references:
-                    data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
-        except Exception as error:
-            name = prepared.function.name.rpartition(":")[2]
-            culprit = payload.culprit(args, kwargs, self._variables.dump_by_value)
-            raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
+                    data, views = run_users_code(self._dump_arguments, prepared, args, kwargs)
         finally:
             current.futures = outer
         if futures or data.find(_NAMED) >= 0 or data.find(payload.BY_NAME) >= 0:
@@ -324,6 +326,17 @@ class Program:
         if files is None:
             return prepared, b"", [data, *map(bytes, views)]
         return prepared, *files.lend([data, *views])
+
+    def _dump_arguments(
+        self, prepared: PreparedCall, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[bytes, list[memoryview] | None]:
+        value = (args, kwargs) if kwargs else args
+        try:
+            return payload.dump_parts(value, self._variables.dump_by_value, True)
+        except Exception as error:
+            name = prepared.function.name.rpartition(":")[2]
+            culprit = payload.culprit(args, kwargs, self._variables.dump_by_value)
+            raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
 
     def dump_result(self, value: Any, files: ClientFiles | None = None) -> inputs.Encoded:
         """Pickle the result of a future that has no encoded form, for `join_results`.

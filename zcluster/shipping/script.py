@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import functools
-import os
 import sys
 import sysconfig
 import threading
@@ -20,6 +19,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster import platform
+from zcluster.guest.unfaked import open, os
 from zcluster.transport.liveness import UNDER_UWSGI
 
 DottedName = tuple[str, ...]

@@ -37,6 +37,7 @@ import msgspec
 from zcluster import platform
 from zcluster.errors import Unpicklable
 from zcluster.platform import peers
+from zcluster.platform.clock import monotonic
 from zcluster.release.moved import keep_pickled_names
 from zcluster.transport import liveness
 
@@ -141,12 +142,12 @@ def _acquire(peer: socket.socket, semaphore: Any, block: bool, timeout_s: float 
     """
     if not block:
         return bool(semaphore.acquire(False))
-    give_up = None if timeout_s is None else time.monotonic() + timeout_s
+    give_up = None if timeout_s is None else monotonic() + timeout_s
     while True:
-        left_s = POLL_S if give_up is None else min(POLL_S, give_up - time.monotonic())
+        left_s = POLL_S if give_up is None else min(POLL_S, give_up - monotonic())
         if semaphore.acquire(True, max(0.0, left_s)):
             return True
-        if give_up is not None and time.monotonic() >= give_up:
+        if give_up is not None and monotonic() >= give_up:
             return False
         if select.select([peer], [], [], 0)[0]:  # a waiting runner sends nothing, so the socket has closed
             raise ConnectionResetError

@@ -18,7 +18,6 @@ from __future__ import annotations
 import functools
 import io
 import linecache
-import os
 import pickle
 import sys
 import types
@@ -27,6 +26,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.guest.unfaked import os
 from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types

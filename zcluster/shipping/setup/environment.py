@@ -9,13 +9,13 @@ The environment may hold secrets, so nothing here has a repr that shows it.
 from __future__ import annotations
 
 import _warnings
-import os
 import pickle
 import sys
 import time
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from zcluster.guest.unfaked import os
 from zcluster.shipping.setup import logs
 
 _CLUSTER_VARIABLES: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
@@ -23,7 +23,6 @@ _CLUSTER_VARIABLES: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
 _variables: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
 """The variables as `os` stores them. They are compared at each submit, which `os.environ` would slow down."""
 
-_getcwd: Final = os.getcwd
 _OWN_PATH: Final = tuple(sys.path)
 """In a runner, the import path of the cluster's Python, before any program's has replaced it."""
 
@@ -65,7 +64,7 @@ class Environment:
             return (
                 self.variables == _variables
                 and self.path == sys.path
-                and self.cwd == _getcwd()
+                and self.cwd == os.getcwd()
                 and self.arguments == sys.argv
                 and self._logging.unchanged()
                 and self._filters == _filters()

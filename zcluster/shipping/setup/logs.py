@@ -126,7 +126,10 @@ def _loggers() -> Iterator[tuple[str, logging.Logger]]:
 
 def _hooks() -> Hooks:
     classes = tuple((name, type(logger)) for name, logger in _loggers() if name and type(logger) is not logging.Logger)
-    return Hooks(logging.getLogRecordFactory(), logging.getLoggerClass(), logging.Formatter.converter, classes)
+    converter = logging.Formatter.converter
+    if getattr(converter, "__self__", None) is time and converter.__name__ == "localtime":
+        converter = _NO_HOOKS.converter  # which is freezegun's stand-in, if that was active at this module's import
+    return Hooks(logging.getLogRecordFactory(), logging.getLoggerClass(), converter, classes)
 
 
 def describe() -> LoggingSetup:

@@ -14,7 +14,6 @@ import importlib.util
 import inspect
 import marshal
 import opcode
-import os
 import sys
 import types
 import weakref
@@ -23,6 +22,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from typing import Any, Final, NamedTuple
 
+from zcluster.guest.unfaked import open, os
 from zcluster.shipping import script
 from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
@@ -267,7 +267,7 @@ def read(name: str, module: types.ModuleType) -> OwnModule:
     if known is None or known.spec is not module.__spec__:
         _known[name] = OwnModule(module, 0 if known is None else known.source.reloads + 1)
     if reloads not in sys.meta_path:
-        sys.meta_path.insert(0, reloads)
+        sys.meta_path.insert(1, reloads)  # at its end, pyfakefs removes the first entry
     return _known[name]
 
 
