@@ -16,6 +16,44 @@ from tests.skips import NO_DJANGO
 
 ROOT = Path(__file__).parents[2]
 PROJECT = ROOT / "tests" / "django_project"
+VISITS = """
+from django.conf import settings
+from django.db import connection
+import zcluster
+from zcluster.jobs import on_start
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite"}})
+
+@on_start
+def prepare():
+    connection.cursor().execute("create temporary table visits (number)")
+
+def visit():
+    return connection.cursor().execute("insert into visits values (1)").lastrowid
+
+@zcluster.service
+class Visits:
+    def add(self):
+        return visit()
+
+@zcluster.consumer("orders", group="visits", batch_size=1)
+def consume(batch):
+    batch.client.stream("visits").append(b"%d" % visit())
+"""
+COUNT_VISITS = """
+import zcluster
+from zcluster.admin.deploy import deploy
+
+with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:
+    deploy(cluster, "visits")
+    assert [client.service("Visits").add().result(60) for _ in range(2)] == [1, 2]
+    with client.stream("visits").group("test") as group:
+        for expected in (b"1", b"2"):
+            client.stream("orders").append(b"")
+            batch = group.next(60)
+            assert batch[0].value == expected
+            batch.commit()
+"""
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +79,11 @@ def test_scenarios_of_the_project(tmp_path: Path) -> None:
         subprocess.run([sys.executable, "-m", "zcluster", "-q", "--yes", "down", "--all"], env=environment, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"Ran {(PROJECT / 'shop' / 'scenarios.py').read_text().count('def test_')} tests" in done.stderr
+
+
+def test_services_and_consumers_keep_the_sql_session_of_on_start(tmp_path: Path) -> None:
+    (tmp_path / "visits.py").write_text(VISITS)
+    subprocess.run([python_with_django(), "-c", COUNT_VISITS], cwd=tmp_path, timeout=200, check=True)
 
 
 def test_guide_shows_code_that_is_tested() -> None:
