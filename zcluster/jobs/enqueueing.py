@@ -26,7 +26,7 @@ from zcluster.errors import (
 )
 from zcluster.jobs import declarations, definition, options, records, room
 from zcluster.jobs.calls import Handle, named_queues
-from zcluster.jobs.definition import Function, JobSpec
+from zcluster.jobs.definition import DEFAULT_QUEUE, Function, JobSpec
 from zcluster.jobs.overview import read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.request import NewJob, Options, Template, template_of
@@ -53,7 +53,25 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     if not chosen.queue or chosen.priority is None:
         queues = yield from named_queues(chosen.queue or None)
     spec = yield from declarations.find_spec(name, queues)
+    if spec is not None and (yield from _is_held_in_default_queue(spec, chosen)):
+        spec = spec._replace(queue=DEFAULT_QUEUE)
     return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None)
+
+
+def _is_held_in_default_queue(spec: JobSpec, chosen: Options) -> Steps[bool]:
+    """Whether a job from before the function's first deploy has the `id` or `unique` text. A repeat must meet it."""
+    if chosen.queue or spec.queue == DEFAULT_QUEUE:
+        return False
+    keys = QueueKeys(DEFAULT_QUEUE)
+    holder = ""
+    if chosen.unique:
+        _, holder = yield from _unique_holder(keys, chosen.unique)
+    for job_id in filter(None, (holder, chosen.id)):
+        value = yield from read(keys.jobs + job_id)
+        record = records.JOB.try_read(value or b"")
+        if record is not None and record.adoptable and record.function == spec.name:
+            return True
+    return False
 
 
 def template_for(function: Function | str, chosen: Options, value_bytes_max: int) -> Steps[Template]:

@@ -105,3 +105,15 @@ def test_concurrency_counts_the_runs_in_all_queues(client, deploy) -> None:
     deploy("mail")
     spans = [job.result(WAIT_S) for job in jobs]
     assert all(earlier[1] <= later[0] for earlier, later in pairwise(sorted(spans)))
+
+
+def test_a_request_that_is_repeated_after_the_first_deploy_makes_no_second_job(client, deploy) -> None:
+    def enqueue(**options: str) -> tuple[str, str]:
+        job = client.jobs.options(delay=3600, **options).enqueue("postbox:send", "ada")
+        return job.queue, job.id
+
+    early = [enqueue(id="invoice"), enqueue(unique="reminder")]
+    enqueue(id="chosen", queue="default")
+    deploy("mail")
+    assert [enqueue(id="invoice"), enqueue(unique="reminder")] == early
+    assert enqueue(id="chosen") == ("mail", "chosen")
