@@ -78,7 +78,16 @@ WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
 FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
 """Names of Python and systemd."""
 OF_CELERY_AND_RQ = {"AsyncResult", "app.send_task", "get_current_job", "job.get_status", "job.latest_result"}
-FOREIGN_MODULES = ("importlib.", "joblib.", "loop.", "prometheus_client.", "traceback.", "tqdm", "histogram_quantile")
+FOREIGN_MODULES = (
+    "huey.",
+    "importlib.",
+    "joblib.",
+    "loop.",
+    "prometheus_client.",
+    "traceback.",
+    "tqdm",
+    "histogram_quantile",
+)
 PATH = re.compile(r"`((?:bin|tests|examples|benchmarks|zcluster)/[\w/.*-]+|[\w/]+/\w+\.py)`")
 
 
