@@ -38,7 +38,11 @@ def judge(function, expected, fetch_result):
 
 def opaque(function):
     """Hide a function's source. zcluster would read it again for each call at the top of a script, which is slow."""
-    return lambda *args, **kwargs: function(*args, **kwargs)
+
+    def call(*arguments):
+        return function(*arguments)
+
+    return call
 
 
 @opaque

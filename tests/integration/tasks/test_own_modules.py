@@ -238,3 +238,96 @@ def test_the_first_test_cannot_reach_the_real_database_through_its_patch(tmp_pat
     (tmp_path / "shop.py").write_text(module)
     (tmp_path / "test_shop.py").write_text(textwrap.dedent(tests))
     assert "1 passed" in script(tmp_path, "", "-m", "pytest")
+
+
+def test_a_module_s_bookkeeping_stays_consistent_when_both_sides_use_it(tmp_path: Path) -> None:
+    (tmp_path / "plugin.py").write_text("import shop\nshop.steps.append(10)")
+    module = """
+        import importlib, random, sqlite3
+        squares, steps, generator = [], [], None
+        def square(number):
+            while len(squares) <= number: squares.append(len(squares) ** 2)
+            return squares[number]
+        def plug(): return importlib.import_module("plugin") and steps
+        def draw():
+            global generator
+            if generator is None: generator = random.Random()
+            return generator.random()
+        class Store:
+            def __init__(self): self.state, self.database = "closed", None
+            def ask(self):
+                if self.state == "closed": self.state, self.database = "open", sqlite3.connect("")
+                return self.database.execute("select 1").fetchone()
+        store = Store()
+        def ask(): return store.ask()
+    """
+    text = """
+        run(shop.square, 5); shop.square(3); shop.plug(); shop.draw(); shop.ask()
+        same(shop.square, 8); same(shop.plug); same(shop.ask)
+        assert run(shop.draw) != shop.draw()
+    """
+    check(tmp_path, module, text)
+
+
+def test_a_copy_does_not_release_what_the_program_s_object_holds(tmp_path: Path) -> None:
+    module = """
+        import pathlib
+        scratch = None
+        class Scratch:
+            def __del__(self): self.path.unlink(missing_ok=True)
+        def drop():
+            global scratch
+            scratch = None
+        def look(): return scratch.uses, scratch.path.exists()
+    """
+    text = """
+        import pathlib
+        scratch = shop.Scratch(); scratch.path = pathlib.Path("scratch"); scratch.path.touch()
+        put("scratch", scratch)
+        for scratch.uses in range(3): assert run(shop.look) == (scratch.uses, True)
+    """
+    check(tmp_path, module, text)
+
+
+def test_fakes_are_current_after_the_test_has_used_them(tmp_path: Path) -> None:
+    text = """
+        import abc
+        rows = []
+        class Fake(abc.ABC):
+            def get(self): return len(rows)
+        for fake in (Fake(), mock.Mock(**{"get.return_value": 5})):
+            with mock.patch("shop.api", fake):
+                same(shop.use); rows.append(1); same(shop.use)
+    """
+    check(tmp_path, "api = None\ndef use(): return api.get()", text)
+
+
+def test_an_old_function_does_not_follow_its_reloaded_namesake(tmp_path: Path) -> None:
+    (tmp_path / "rules.py").write_text("def rate(*, scale=1): return scale")
+    text = """
+        import importlib, rules
+        importlib.reload(rules)
+        same(shop.use)
+        put("__kwdefaults__", {"scale": 2}, rules.rate)
+        same(shop.use)
+    """
+    check(tmp_path, "from rules import rate\ndef use(): return rate()", text)
+
+
+def test_forked_tasks_keep_their_writes_to_a_module_s_shared_array(tmp_path: Path) -> None:
+    module = """
+        import mmap, numpy
+        def allocate():
+            global cells
+            cells = numpy.frombuffer(mmap.mmap(-1, 3), "u1")
+        def write(index): cells[index] += 1
+    """
+    text = """
+        import multiprocessing, zcluster
+        warnings.resetwarnings(); shop.allocate()
+        with zcluster.Executor(1, mp_context=multiprocessing.get_context("fork")) as pool:
+            pool.submit(shop.write, 0).result()
+            for future in [pool.submit(shop.write, index % 3) for index in range(1, 300)]: future.result()
+        assert vars(shop)["cells"].tolist() == [100] * 3
+    """
+    check(tmp_path, module, text)

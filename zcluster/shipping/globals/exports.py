@@ -27,22 +27,22 @@ class Exports:
 
     Attributes:
         own: id -> name, of the objects that the program's own modules hold.
-        assigned: the names of the attributes that the script assigns.
+        mentioned, assigned: the names of the attributes that the script uses, and of those that it assigns.
     """
 
     def __init__(self) -> None:
         self.own: dict[int, GlobalName] = {}
         self._libraries: dict[int, list[GlobalName]] = {}
         self._indexed: set[str] = set()
-        self._mentioned: set[str] = set()
+        self.mentioned: set[str] = set()
         self.assigned: set[str] = set()
 
     def scan(self, own_modules: set[str]) -> None:
         """Index the libraries again."""
         source, main = script.current(), vars(sys.modules["__main__"]).copy()
         self._libraries, self._indexed = {}, set(own_modules)
-        self._mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
-        self._mentioned |= source.mentioned
+        self.mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
+        self.mentioned |= source.mentioned
         self.assigned = {path[-1] for path in source.assigned}
         for module in source.imported:
             self._index(module)
@@ -50,7 +50,7 @@ class Exports:
             if type(value) is types.ModuleType:
                 self._index(value.__name__)
             elif type(value) is types.FunctionType and not source.body:
-                self._mentioned |= analyze(value.__code__).names
+                self.mentioned |= analyze(value.__code__).names
 
     def _index(self, name: str) -> None:
         if name not in self._indexed and not goes_by_value(name):
@@ -87,7 +87,7 @@ class Exports:
         if kind.__module__ not in self._indexed and kind.__module__ != "builtins":
             self._index(str(kind.__module__))
         for name in self._libraries.get(id(value), ()):
-            if name.variable in self._mentioned and name.variable not in self.assigned and _holds(name, value):
+            if name.variable in self.mentioned and name.variable not in self.assigned and _holds(name, value):
                 return name
         return None
 

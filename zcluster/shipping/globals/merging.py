@@ -49,6 +49,8 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
         return False
     if kind is types.ModuleType or isinstance(old, type):
         return _is_same_definition(old, new)
+    if kind.__module__ == "sqlalchemy.sql.schema" and kind.__name__ in ("Table", "Column"):
+        return str(old) == str(new)  # a copy has other caches, and would be a second table in a query
     seen = {} if seen is None else seen
     if (id(old), id(new)) in seen:
         return True
@@ -119,6 +121,13 @@ class _Merge:
         """Return the merged version of one value. ABSENT stands for an entry that a side does not have."""
         if id(theirs) in self._visited or (base is theirs and type(theirs) is type(ours) and not is_frozen(theirs)):
             return theirs  # merged already, or another global, which is merged under its own name
+        if (
+            type(ours) is not type(theirs)
+            and type(ours).__qualname__ == type(theirs).__qualname__
+            and is_importable(type(theirs))
+            and not is_importable(type(ours))
+        ):
+            return theirs  # its module was reloaded
         if alike(base, theirs) or alike(ours, theirs):
             return ours
         kind = type(theirs)

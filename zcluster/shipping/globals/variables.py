@@ -155,7 +155,7 @@ class Variables:
         self.stored: set[GlobalName] = set()
         self.exports = Exports()
         self.inheritance: Inheritance | None = None
-        self._aliases = Aliases(self._snapshot)
+        self._aliases = Aliases(self.snapshot)
         self._inherited: dict[GlobalName, Variable] = {}
         self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether its size is moderate)
         self._compared: set[GlobalName] = set()  # compared with their big data during this submit
@@ -353,7 +353,7 @@ class Variables:
             if self.inheritance is None and arrays.loses_sharing(value):
                 warn(f"the sharing of the memory of {name.variable}", "each worker gets a copy")
             if not frozen:  # first, so that no change after it goes unnoticed
-                variable.detector.add_snapshot(self._snapshot(value))
+                variable.detector.add_snapshot(self.snapshot(value))
             if is_long_and_plain(value):
                 return Kind.DATA, plain_pickle(value)
             data, pickler = self._dump_with_aliases(name, variable)
@@ -381,7 +381,7 @@ class Variables:
             variable.closed = True
             # It must be bound again whenever the other one is.
             if not is_frozen(value) and not _is_unseeded(other, value):
-                variable.detector.add_snapshot(self._snapshot(other_value))
+                variable.detector.add_snapshot(self.snapshot(other_value))
             reference = Reference(other)
             if base is not None:
                 return Kind.GLOBAL, plain_pickle(_view(value, other_value, reference))
@@ -422,7 +422,7 @@ class Variables:
         bytes_max = None if may_be_changed else MODERATE_BYTES_MAX
         try:
             data, pickler = self._dump(UNNAMED, variable, bytes_max=bytes_max)
-            variable.detector.add_snapshot(self._snapshot(value))
+            variable.detector.add_snapshot(self.snapshot(value))
         except Exception as error:
             if is_being_changed(error):
                 raise
@@ -472,7 +472,7 @@ class Variables:
             return self.inheritance.surveyor(self.names, keep).dumps(value)
         return Pickler(FINGERPRINT, self.names, keep, lenient=True).dumps(value)
 
-    def _snapshot(self, value: Any) -> Snapshot:
+    def snapshot(self, value: Any) -> Snapshot:
         """Record a value's state, in order to tell later whether it has changed."""
         if self.inheritance is None:
             return snapshot(value, self.fingerprint)
@@ -495,7 +495,7 @@ class Variables:
                 if not is_frozen(value):
                     harmless = False
                     if not pickler.classes or self._is_comparable(value):
-                        variable.detector.add_snapshot(self._snapshot(value))
+                        variable.detector.add_snapshot(self.snapshot(value))
             variable.closed = frozen and harmless and self._is_harmless(name, variable.value)
         else:
             track_code(variable.detector, pickler)
@@ -557,7 +557,7 @@ class Variables:
         if not is_long_and_plain(value):
             surveyor = self.survey(value, limit)
         if not is_frozen(value):
-            inheritance.snapshots[name] = self._snapshot(value)
+            inheritance.snapshots[name] = self.snapshot(value)
             variable.detector.add_snapshot(inheritance.snapshots[name])
         variable.closed = False
         if surveyor is not None:
@@ -572,7 +572,7 @@ class Variables:
         if name[:2] != "__" and not is_frozen(value):
             with suppress(Exception):
                 if self._is_comparable(value):
-                    detector.add_snapshot(self._snapshot(value))
+                    detector.add_snapshot(self.snapshot(value))
                 self.survey(value, MODERATE_BYTES_MAX)
         return detector
 

@@ -39,11 +39,12 @@ class CodeInfo:
         instructions = list(dis.get_instructions(code))
         for position, instruction in enumerate(instructions):
             operation, name = instruction.opname, instruction.argval
+            following = instructions[position + 1 : position + 4]
+            if operation in ("LOAD_GLOBAL", "LOAD_ATTR") and any("JUMP" in later.opname for later in following):
+                self.tested.add(name)
             if operation in ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"):
                 self.reads[name] = None
                 self.loads.add(name)
-                if any("JUMP" in later.opname for later in instructions[position + 1 : position + 4]):
-                    self.tested.add(name)
             elif operation == "STORE_GLOBAL":
                 self.reads[name] = None
                 self.stores.add(name)

@@ -52,6 +52,8 @@ def is_mock(value: Any) -> bool:
 
 def reduce_mock(value: Any) -> tuple[Any, ...] | None:
     """Reduce a mock to a placeholder. Return None for a plain `Mock`, which can be copied, and for any other value."""
+    if type(value).__module__ == "unittest.mock" and type(value).__name__ == "_Call":
+        return tuple, ()  # the record of a call, which cannot be unpickled
     if not is_mock(value) or (type(value).__name__ == "Mock" and value.__class__ is type(value)):
         return None
     return UnavailableMock, (f"the mock {value!r} is not available here. Patch with a function instead. {REMEDY}",)

@@ -293,7 +293,8 @@ def baselines(attributes: Mapping[str, Any]) -> dict[str, bytes | None]:
     """Return the pickle of each attribute that is plain data, and None for the others."""
     pickles: dict[str, bytes | None] = dict.fromkeys(attributes)
     for name, value in attributes.items():
-        if receiver is not None and name[:2] != "__" and (type(value) in PLAIN or type(value) in CONTAINERS):
+        is_internal = name.startswith(("__", "_abc_"))
+        if receiver is not None and not is_internal and (type(value) in PLAIN or type(value) in CONTAINERS):
             with suppress(Exception):
                 pickle.dump(value, file := BoundedFile(BASELINE_BYTES_MAX), 5)
                 pickles[name] = file.getvalue()
@@ -317,6 +318,15 @@ def make_global(plain_name: PlainName, make: Callable[..., Any], args: tuple[Any
     """Build the value of a global, and let other objects refer to it before it is complete."""
     name, value = GlobalName(*plain_name), make(*args)
     return value if receiver is None or not name.variable else receiver.made(name, 0, value)
+
+
+_lasting: Final[list[Any]] = []
+
+
+def make_lasting(make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Build an object that is never dropped, because its `__del__` may release what the program's original holds."""
+    _lasting.append(make(*args))
+    return _lasting[-1]
 
 
 def make_exception(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:

@@ -41,6 +41,7 @@ class Reached:
 
     Attributes:
         detector: for a change of any of it.
+        modules: the own modules that it is in.
         uses_libraries: their settings may matter.
         uses_names: the code may call something, so the interpreter's settings may matter.
         any_module: the code imports by computed names.
@@ -68,7 +69,9 @@ class Reached:
                 self._search(namespace)
         for described, names in self._asked.items():
             self.detector.add_absent(vars(described.module), described.values[()], names)
+        self.modules = list(self._asked)
         self._seen.clear()
+        self._namespaces.clear()
 
     def _visit(self, value: Any) -> None:
         if id(value) in self._seen:

@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.shipping.definitions import UNNAMED, GlobalName
-from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, snapshot
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
 from zcluster.shipping.globals.reach import track_code, track_names
 from zcluster.shipping.globals.variables import Variables, is_light
 from zcluster.shipping.pickling.bytecode import uses
@@ -34,7 +34,7 @@ from zcluster.shipping.pickling.modules import goes_by_value, is_importable, ori
 from zcluster.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_mock
 from zcluster.shipping.pickling.plain import Evaluated, TooBig, plain_pickle
-from zcluster.shipping.pickling.rebuild import Reference, cell_content, original
+from zcluster.shipping.pickling.rebuild import Reference, cell_content, make_lasting, original
 from zcluster.shipping.pickling.value_types import (
     ABSENT,
     CLASS_CACHES,
@@ -106,7 +106,7 @@ class Entry:
         self.code: list[Any] = []
         self.opened: list[Any] = []  # the functions whose parts have slots
         self.reads: list[GlobalName] = []
-        self.assigned = self.reached = self.proven = False
+        self.assigned = self.reached = self.proven = self.outdated = False
 
     @property
     def detailed(self) -> bool:
@@ -123,7 +123,7 @@ class ModuleDescription:
         owners: the module and its classes.
         values: their attributes, as they were read.
         entries: lacks the attributes that are simple and not detailed, which are most.
-        detector: for any change of the module.
+        detector: for any change of the module, except those of `Entry.rare`.
         reads: the globals of the script that the slots refer to.
     """
 
@@ -136,12 +136,12 @@ class ModuleDescription:
         self.entries: dict[SlotPath, Entry] = {}
         self.detector = ChangeDetector()
         self.reads: list[GlobalName] = []
+        self._rare = ChangeDetector()
         self._variables = variables
         self._assigned: frozenset[SlotPath] | None = None
         self._setup = False
         self._simple: dict[SlotPath, Slot] = {}
         self._known: dict[SlotPath, Entry] = {}  # during a reading, the entries of the one before
-        self._reusable = False
         self._displaced: dict[SlotPath, type] = {}
         self._reached: set[SlotPath] = set()
         self._state: ModuleState | None = None
@@ -158,6 +158,11 @@ class ModuleDescription:
         return self._state
 
     def is_current(self, assigned: frozenset[SlotPath], setup: bool) -> bool:
+        """Compare everything, including the data that is too costly for each submit."""
+        if not self._rare.all_unchanged():
+            for entry in self.entries.values():
+                entry.outdated = not entry.rare.all_unchanged()
+            return False
         return (assigned, setup) == (self._assigned, self._setup) and self.detector.all_unchanged()
 
     def export(self, assigned: frozenset[SlotPath]) -> None:
@@ -182,10 +187,12 @@ class ModuleDescription:
     def read(self, assigned: frozenset[SlotPath], setup: bool) -> None:
         """Describe the attributes again, and keep the entries of those that have not changed."""
         self._known = self.entries
-        self._reusable = (assigned, setup) == (self._assigned, self._setup)
+        for entry in self._known.values():
+            entry.outdated |= setup != self._setup or entry.assigned != (entry.path in assigned)
         self._assigned, self._setup = assigned, setup
         self.entries, self.owners, self.values, self._simple = {}, {}, {}, {}
         self.detector = ChangeDetector()
+        self._rare = ChangeDetector()
         self.reads = []
         self._state = None
         if self.own is not None:
@@ -316,17 +323,12 @@ class ModuleDescription:
         entry = self._known.get(path)
         if entry is None or entry.value is not value:
             entry = self._new_entry(path, value, next(_serials))
-        elif not (
-            self._reusable
-            and entry.reached == (path in self._reached)
-            and entry.detector.all_unchanged()
-            and entry.rare.all_unchanged()
-        ):
+        elif not (not entry.outdated and entry.reached == (path in self._reached) and entry.detector.all_unchanged()):
             entry = self._new_entry(path, value, entry.serial)
         self.entries[path] = entry
         self.reads += entry.reads
         self.detector.add(entry.detector)
-        self.detector.add(entry.rare)
+        self._rare.add(entry.rare)
 
     def _new_entry(self, path: SlotPath, value: Any, serial: int) -> Entry:
         entry = Entry(path, value, serial)
@@ -368,7 +370,10 @@ class ModuleDescription:
         mark = mark_of(value)
         if not self.own.is_first(path, mark, value):
             mark = ""
-        slot = Slot(Action.KEEP, b"", entry.assigned, mark, id(value), entry.serial, reached=entry.reached)
+        is_named = entry.path[-1] in self._variables.exports.mentioned
+        slot = Slot(
+            Action.KEEP, b"", entry.assigned, mark, id(value), entry.serial, reached=entry.reached, merges=is_named
+        )
         if is_mock(value):
             self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
         elif issubclass(kind, type | types.ModuleType):
@@ -427,7 +432,10 @@ class ModuleDescription:
             return
         is_anonymous = all("<" in function.__qualname__ for function in functions)
         if any(map(is_defined_by_script, functions)) or not (is_home or is_anonymous):
-            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND), by_value=True)
+            # A runner's equal function may be the one under the original name, which other slots change.
+            is_copy = entry.proven or any(is_own_function(one) and one.__module__ != self.name for one in functions)
+            action = Action.REPLACE if is_copy else Action.REBIND
+            self._add_pickle(entry, path, value, slot._replace(action=action), by_value=True)
             return
         is_as_written = is_home and all(map(self.own.has_code, functions))
         is_foreign = not is_home and any(map(is_own_function, functions))
@@ -474,11 +482,18 @@ class ModuleDescription:
         """Describe data, which a runner fills into the object of its own import if that may be the same."""
         assert self.own is not None
         is_exported = self._variables.exports.name_of(value) == (self.name, *path)
-        if is_exported and is_plain_instance(value) and not is_frozen(value) and is_defined_by_program(type(value)):
+        kind = type(value)
+        has_class = is_importable(kind) or (kind.__module__ == self.name and not own_modules.defines_class(kind))
+        if (
+            is_exported
+            and has_class
+            and is_plain_instance(value)
+            and not is_frozen(value)
+            and is_defined_by_program(kind)
+        ):
             # The object comes before its content, which may refer to it.
             empty = Evaluated(object.__new__, type(value))
-            mark = slot.mark if is_importable(type(value)) or not own_modules.defines_class(type(value)) else ""
-            self._add_pickle(entry, path, empty, slot._replace(mark=mark))
+            self._add_pickle(entry, path, empty, slot)
             content = slot._replace(action=Action.REFILL, mark=mark_of({}))
             self._add_pickle(entry, (*path, "__dict__"), vars(value), content)
             entry.detector.add_part(type, value, type(value))
@@ -494,6 +509,8 @@ class ModuleDescription:
         attributes = own_attributes(value)
         if issubclass(type(value), io.IOBase) and not entry.proven and not entry.assigned:
             return  # such as `sys.stdout`, which has another class in a notebook or a test
+        if type(value).__name__ in GENERATORS and not entry.assigned and self.own.is_made_on_first_use(path):
+            return  # so that each runner draws its own numbers
         if not slot.mark or (is_attribute and (entry.assigned or path[0] in self.own.rebound)):
             self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
         elif is_attribute and (entry.proven or (entry.reached and self.own.starts_empty(path))):
@@ -524,9 +541,10 @@ class ModuleDescription:
         is_complete = slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
         if not is_complete and self.own is not None:
             lazy = slot.lazy or own_modules.assigns(entry.path if path[-1] == "__dict__" else path)
+            lazy |= path[0] not in self.own.defined and bool(self.own.users_of("globals"))
             slot = slot._replace(lazy=lazy, peers=self.own.peers_of(entry.path))
         entry.slots[path] = slot
-        if not is_frozen(value) and slot.action is not Action.KEEP:
+        if not is_frozen(value) and slot.action is not Action.KEEP and not _is_mapped(value):
             self._track_content(entry, value, slot, is_complete)
 
     def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
@@ -536,7 +554,7 @@ class ModuleDescription:
             return
         if slot.action is not Action.TOO_BIG and (entry.assigned or len(slot.data) <= REACHED_BYTES_MAX):
             with suppress(Exception):
-                taken = snapshot(value, self._variables.fingerprint)
+                taken = self._variables.snapshot(value)
                 is_cheap = is_complete and len(slot.data) <= SLOT_BYTES_MAX and _is_data(value, True)
                 if entry.assigned or is_cheap or not taken.big:
                     entry.detector.add_snapshot(taken)
@@ -577,7 +595,7 @@ class ModuleDescription:
             bytes_max=self._limit(entry),
             inheritance=variables.inheritance,
             find_name=functools.partial(_name_in_slot, variables, entry.assigned),
-            override=_withhold_resource if is_inherited or not is_from_program else None,
+            override=functools.partial(_withhold_resource, variables) if is_inherited or not is_from_program else None,
         )
         if name is not None and is_alias:
             pickler.refer(name)
@@ -590,9 +608,9 @@ class ModuleDescription:
         entry.code += pickler.code
         track_names(entry.detector, pickler)
         held, _ = track_code(entry.detector, pickler)
-        if is_frozen(value) and slot.action is not Action.KEEP:
+        if slot.action is not Action.KEEP and not is_mock(value):
             for part in held:
-                if type(part) in CONTAINERS:
+                if not is_frozen(part) and _is_data(part, False):
                     self._track_content(entry, part, slot, True)
         return slot
 
@@ -619,9 +637,25 @@ def _is_data(value: Any, detailed: bool) -> bool:
         return type(owner) is types.ModuleType or (detailed and _is_data(owner, False))
     if kind in (types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias) or module == "typing":
         return False
+    if issubclass(kind, getattr(sys.modules.get("django.db.models.query"), "QuerySet", ())):
+        return False  # pickling would run the query
     if module in _DATA_MODULES or is_frozen(value) or is_defined_by_program(kind):
         return True
-    return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and kind.__name__ != "memmap"
+    return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and not _is_mapped(value)
+
+
+def _is_mapped(value: Any) -> bool:
+    """Return whether the value is an array in memory that other processes may write."""
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", ())
+    memory = value
+    while issubclass(type(memory), array_type):
+        memory = memory.base
+    return (
+        memory is not value
+        and memory is not None
+        and type(memory) not in (bytes, bytearray)
+        and type(memory).__name__ != "PyCapsule"
+    )
 
 
 def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalName | None:
@@ -629,11 +663,19 @@ def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalNam
     return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
 
 
-def _withhold_resource(pickler: Pickler, value: Any) -> Any:
+def _withhold_resource(variables: Variables, pickler: Pickler, value: Any) -> Any:
     """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
     package = str(type(value).__module__).partition(".")[0]
     logger = getattr(sys.modules.get("logging"), "Logger", ())  # it is pickled by name; `logs` sends its handlers
     stays = package in ("multiprocessing", "zcluster", "logging")
     if stays and not isinstance(value, (Contents, Evaluated, Reference, logger)):
         return Unavailable, (f"a {type(value).__name__} of {package} is not available here. {REMEDY}",)
-    return pickler.reduce(value)
+    inheritance = variables.inheritance
+    if inheritance is not None and _is_mapped(value) and inheritance.is_opaque(value):
+        inheritance.keep(value, opaque=True)
+    reduced = pickler.reduce(value)
+    if type(getattr(type(value), "__del__", None)) is not types.FunctionType:
+        return reduced
+    if reduced is NotImplemented:
+        reduced = pickler.reduce_instance(value)
+    return reduced if isinstance(reduced, str) else (make_lasting, reduced[:2], *reduced[2:])

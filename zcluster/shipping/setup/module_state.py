@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals import merging
 from zcluster.shipping.pickling import classes, rebuild
+from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.modules import MAIN_MODULES, originals, refilled
 from zcluster.shipping.pickling.placeholders import (
     REMEDY,
@@ -75,6 +76,7 @@ class Slot(NamedTuple):
         lazy: the program's modules assign it themselves, so it stays as imported if it cannot be sent.
         peers: the names that then stay empty or false with it, such as `ready` beside `connection`.
         reached: a submitted function uses it.
+        merges: a task's changes of the object survive the program's. That would spoil a module's own bookkeeping.
     """
 
     action: Action
@@ -86,6 +88,7 @@ class Slot(NamedTuple):
     lazy: bool = False
     peers: tuple[str, ...] = ()
     reached: bool = False
+    merges: bool = True
 
     def is_same_object(self, other: Slot | None) -> bool:
         return other is not None and (other.address, other.serial) == (self.address, self.serial)
@@ -195,6 +198,7 @@ class ModuleApplier:
         self._due: dict[SlotPath, Slot] = {}
         self._assignments: dict[SlotPath, _Assignment] = {}
         self._imported: dict[SlotPath, dict[str, Any]] = {}  # the attributes of the module and its classes, at first
+        self._lists: dict[SlotPath, list[Any]] = {}  # those that were refilled
         self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
 
     def assign_constants(self, state: ModuleState) -> None:
@@ -297,12 +301,15 @@ class ModuleApplier:
         if slot.action is Action.REFILL and not is_same and not self.keep_ours:
             self._restore(path)
         ours = self._current(path)
+        base = ABSENT
+        if previous is not None and has_base and (is_same or self.keep_ours):
+            base = rebuild.load(previous.data)  # first, because loading a class by value updates it
         theirs = rebuild.load(slot.data)
         may_be_ours = is_same or ((bool(slot.mark) or not slot.address) and self._claim(ours, slot))
         if slot.action is Action.REPLACE:
             may_be_ours = False
-        elif previous is not None and has_base and (is_same or self.keep_ours):
-            theirs = merging.merge(ours, rebuild.load(previous.data), theirs, self.keep_ours)
+        elif base is not ABSENT and (slot.merges or self.keep_ours or merging.alike(base, theirs)):
+            theirs = merging.merge(ours, base, theirs, self.keep_ours)
         elif may_be_ours or (not _missing_part(theirs) and merging.alike(ours, theirs) and self._claim(ours, slot)):
             theirs = merging.merge(ours, ours, theirs)
         if theirs is not ours:
@@ -319,9 +326,12 @@ class ModuleApplier:
             self._fail(path, slot, reason)
             if not in_place or self._current(path) is not ours:
                 return
-            value = _without_missing(ours, value)
+            owner = value_at(self._module, path[:-1]) if path[-1] == "__dict__" else ours
+            value = _without_missing(ours, value, type(owner))
         if in_place:
             value = merging.refill(ours, value)
+            if type(value) is list:
+                self._lists[path] = value
         if value is not ours:
             self._assign(path, value)
 
@@ -387,11 +397,15 @@ class ModuleApplier:
             originals.pop(GlobalName(self._name, ".".join(map(str, path))), None)
 
     def has_patches(self) -> bool:
-        return bool(self._assignments) and self.state.names is not None
+        return bool(self._assignments or self._lists) and self.state.names is not None
 
     @contextmanager
     def unpatched(self) -> Iterator[None]:
-        """Bring back replaced code and missing values during an import, which the program ran before its patches."""
+        """Bring back replaced code and missing values during an import, which the program ran before its patches.
+
+        Drop what the import appends to the program's lists, which have it already.
+        """
+        lengths = [(items, len(items)) for items in self._lists.values()]
         lifted = []
         for path, (owner, original) in self._assignments.items():
             value = self._current(path)
@@ -403,6 +417,8 @@ class ModuleApplier:
         try:
             yield
         finally:
+            for items, length in lengths:
+                del items[length:]
             for owner, name, _, value in lifted:
                 _put(owner, name, value)
 
@@ -438,14 +454,21 @@ def _missing_part(value: Any) -> str:
     return ""
 
 
-def _without_missing(ours: Any, theirs: Any) -> Any:
-    """Return the program's entries, except those with placeholders and those that may say that these exist."""
-    if type(ours) is not dict or type(theirs) is not dict:
+def _without_missing(ours: Any, theirs: Any, cls: type) -> Any:
+    """Return the program's entries, except those with placeholders and those that may say that these exist.
+
+    Args:
+        cls: for attributes, their object's class. Those that a method assigns together with a missing one stay too.
+    """
+    if type(ours) is not dict or type(theirs) is not dict or not ours:
         if type(ours) is type(theirs) and is_plain_instance(ours):
-            vars(ours).update(_without_missing(vars(ours), vars(theirs)))
+            vars(ours).update(_without_missing(vars(ours), vars(theirs), cls))
         return ours
-    usable = {key: value for key, value in theirs.items() if not _missing_part(value)}
-    for key in list(usable):
-        if _is_empty(ours.get(key, usable[key] is not True)):
-            del usable[key]
-    return ours | usable
+    missing = {key for key, value in theirs.items() if _missing_part(value)}
+    staying = missing | {key for key in theirs if _is_empty(ours.get(key, theirs[key] is not True))}
+    members = [member for base in cls.__mro__ for name, member in vars(base).items() if name != "__init__"]
+    for method in [layer for member in members for _, layer in layers_of(member) if type(layer) is types.FunctionType]:
+        code = analyze(method.__code__)
+        if missing & code.stored_attributes:
+            staying |= code.stored_attributes & code.tested
+    return ours | {key: value for key, value in theirs.items() if key not in staying}

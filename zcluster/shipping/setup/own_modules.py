@@ -135,6 +135,11 @@ class OwnModule:
                     return True
         return False
 
+    def is_made_on_first_use(self, path: SlotPath) -> bool:
+        """Return whether functions assign a global, and each of them tests it, as in `if rng is None: rng = ...`."""
+        users = self.users_of(path[0])
+        return path[0] in self.rebound and all(path[0] in user.tested for user in users if path[0] in user.stores)
+
     def starts_empty(self, path: SlotPath) -> bool:
         """Return whether the import gives an attribute only literals, or a value like `defaultdict(list)`."""
         body = self.tree.body

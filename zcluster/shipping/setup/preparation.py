@@ -1,8 +1,8 @@
 """Describe the program's set-up in the client. `applying` is the runner's side.
 
 Each submit compares the settings, and the attributes of modules that its call reaches (`SetupDescriber.follow`).
-Reading the whole set-up takes milliseconds, so that is done only when one of those has changed, when a pool is opened,
-when a function is submitted for the first time, and after a reload.
+Reading the whole set-up takes milliseconds, so that is done only at the first submit of each pool and of each
+function, after a reload, and when a change is not confined to the modules that were reached.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class SetupDescriber:
         self._loaded: dict[str, types.ModuleType] = {}
         self._loaded_count = 0  # the length of `sys.modules` at that time
         self._packages: set[bytes] = set()
-        self._reached: dict[frozenset[object], tuple[ChangeDetector, list[Any]]] = {}  # the list keeps the ids valid
+        self._reached: dict[frozenset[object], tuple[Reached, list[Any]]] = {}  # the list keeps the ids valid
         self._patched: dict[str, set[SlotPath]] = {}  # the attributes of libraries that `follow` has found patched
         self._parts: dict[str, tuple[dict[str, Any], Definition]] = {}
         self.probe = settings.Probe(settings.SETTINGS | settings.REGISTRIES)
@@ -135,23 +135,30 @@ class SetupDescriber:
     def follow(self, code: list[Any], with_settings: bool) -> ChangeDetector:
         """Bring all that this code reaches up to date, and return a detector for its next change. See `Reached`."""
         key = frozenset([with_settings, *map(key_of, code)])
-        detector = self._reached[key][0] if key in self._reached else self._search(code, with_settings)
-        if not detector.all_unchanged():
-            self.refresh()
-            detector = self._search(code, with_settings)
+        reached = self._reached[key][0] if key in self._reached else self._search(code, with_settings)
+        if not reached.detector.all_unchanged():
+            changed = [described for described in reached.modules if not described.detector.all_unchanged()]
+            is_local = bool(changed) and self._loaded_count == len(sys.modules) and self.detector.unchanged()
+            if is_local:
+                self._read_modules(changed)
+                self._on_change()
+                reached = self._search(code, with_settings)
+            if not is_local or not reached.detector.all_unchanged():
+                self.refresh()
+                reached = self._search(code, with_settings)
         if len(self._reached) >= REACHED_MAX:
             self._reached.clear()
-        if key not in self._reached or self._reached[key][0] is not detector:
+        if key not in self._reached or self._reached[key][0] is not reached:
             kept = [one.__code__ for one in code if type(one) is types.FunctionType]
-            self._reached[key] = detector, [*kept, *filterfalse(_is_made_often, code)]
-        return detector
+            self._reached[key] = reached, [*kept, *filterfalse(_is_made_often, code)]
+        return reached.detector
 
     def follow_all(self) -> None:
         """Bring up to date what any earlier call has reached, since its result may be an object of any of it."""
-        if not all(detector.all_unchanged() for detector, _ in self._reached.values()):
+        if not all(reached.detector.all_unchanged() for reached, _ in self._reached.values()):
             self.refresh()
 
-    def _search(self, code: list[Any], with_settings: bool) -> ChangeDetector:
+    def _search(self, code: list[Any], with_settings: bool) -> Reached:
         if self._loaded_count != len(sys.modules):
             self._find_modules()
         reached = Reached(code, self._description_of)
@@ -169,7 +176,7 @@ class SetupDescriber:
             detector.add_part(settings.Probe.unchanged, self.probe, True)
         elif with_settings and reached.uses_names:
             detector.add_part(settings.Probe.unchanged, self._interpreter_probe, True)
-        return detector
+        return reached
 
     def _description_of(self, name: str) -> ModuleDescription | None:
         """Return the description of an own module. One whose code is not sent gets it when it is first reached."""
@@ -321,18 +328,19 @@ class SetupDescriber:
             is_known = name in before and before[name].own is module
             self._modules[name] = before[name] if is_known else ModuleDescription(name, module, self._variables)
         setup = self._plan.setup if self._plan else ()
-        outdated = {
-            name: described
-            for name, described in self._modules.items()
-            if not described.is_current(self._assigned_in(name), name in setup)
-        }
+        outdated = [
+            one for name, one in self._modules.items() if not one.is_current(self._assigned_in(name), name in setup)
+        ]
         if outdated or before.keys() != self._modules.keys():
-            self._reached.clear()
             self._variables.exports.keep_only(self._modules)
-        for name, described in outdated.items():
-            described.export(self._assigned_in(name))
-        for name, described in outdated.items():
-            described.read(self._assigned_in(name), name in setup)
+            self._read_modules(outdated)
+
+    def _read_modules(self, outdated: list[ModuleDescription]) -> None:
+        self._reached.clear()
+        for described in outdated:
+            described.export(self._assigned_in(described.name))
+        for described in outdated:
+            described.read(self._assigned_in(described.name), bool(self._plan and described.name in self._plan.setup))
 
     def _read_settings(self, plan: Plan | None) -> None:
         """Pickle the settings that differ from their defaults, or did so earlier. Costly ones are read on request."""

@@ -14,7 +14,7 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from operator import attrgetter, call
 from typing import Any, Final, NamedTuple
 
@@ -86,7 +86,9 @@ def _write_decimal(decimal: Any, contexts: list[Any]) -> None:
 
 def _read_django(conf: Any) -> tuple[dict[str, Any] | None, bool]:
     """Return the arguments of `settings.configure`, if it was called, and whether `django.setup` was."""
-    holder = vars(conf.settings).get("_wrapped")
+    holder: Any = vars(conf.settings).get("_wrapped")
+    while _is_override(conf, holder):
+        holder = holder.default_settings
     given = None
     if type(holder) is conf.UserSettingsHolder:
         given = {name: value for name, value in vars(holder).items() if name.isupper()}
@@ -99,6 +101,30 @@ def _write_django(conf: Any, value: tuple[dict[str, Any] | None, bool]) -> None:
         conf.settings.configure(**given)
     if ready:
         importlib.import_module("django").setup()
+
+
+def _is_override(conf: Any, holder: Any) -> bool:
+    return type(holder) is conf.UserSettingsHolder and type(holder.default_settings) in (conf.Settings, type(holder))
+
+
+def _read_django_overrides(conf: Any) -> dict[str, Any]:
+    """Return the arguments of the `override_settings` that are in force."""
+    holder: Any = vars(conf.settings).get("_wrapped")
+    overrides: dict[str, Any] = {}
+    while _is_override(conf, holder):
+        overrides = {name: value for name, value in vars(holder).items() if name.isupper()} | overrides
+        holder = holder.default_settings
+    return overrides
+
+
+_django_overrides: Final = ExitStack()
+
+
+def _write_django_overrides(conf: Any, overrides: dict[str, Any]) -> None:
+    _django_overrides.close()
+    if overrides:
+        _ = conf.settings.DEBUG  # loads the settings
+        _django_overrides.enter_context(importlib.import_module("django.test").override_settings(**overrides))
 
 
 def _read_thread_limits(threadpoolctl: Any) -> dict[str, int]:
@@ -160,6 +186,7 @@ SETTINGS: Final = {
     "CSV field size": Setting("_csv", lambda m: m.field_size_limit(), lambda m, v: m.field_size_limit(v)),
     "decimal context": Setting("decimal", _read_decimal, _write_decimal),
     "Django settings": Setting("django.conf", _read_django, _write_django),
+    "Django overrides": Setting("django.conf", _read_django_overrides, _write_django_overrides, early=False),
     "NumPy error handling": Setting("numpy", lambda m: m.geterr(), lambda m, v: m.seterr(**v), early=False),
     "NumPy print options": Setting("numpy", _read_print_options, lambda m, v: m.set_printoptions(**v), early=False),
     "scikit-learn settings": Setting("sklearn", lambda m: m.get_config(), lambda m, v: m.set_config(**v), early=False),
@@ -370,6 +397,7 @@ DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
     "NumPy error handling": lambda value: (
         value == {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
     ),
+    "Django overrides": lambda overrides: not overrides,
     "pandas options": _are_default_options,
     "Matplotlib settings": lambda value: value == _read_plot_settings(sys.modules["matplotlib"], "rcParamsOrig"),
     "PyTorch gradient mode": bool,
