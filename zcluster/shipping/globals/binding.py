@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zcluster.shipping.definitions import SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
 from zcluster.shipping.globals import merging
 from zcluster.shipping.pickling import rebuild
-from zcluster.shipping.pickling.modules import current_script, globals_of, is_importable, refilled
+from zcluster.shipping.pickling.modules import current_script, globals_of, is_importable, is_script, refilled
 from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
@@ -76,7 +76,7 @@ class Binder:
         self._scattered: dict[bytes, Any] = {}
         self._merge_bases: dict[GlobalName, UnpackedDefinition] = {}  # the next definition is merged against these
         self._initialized = False
-        self._own: set[GlobalName] = set()  # assigned by the initializer
+        self._own: dict[str, str] = {}  # the variables that the initializer has assigned, each with its script
         self._deferred: list[list[GlobalName]] = []  # for each class being built: the globals that its methods read
         self._tokens: dict[GlobalName, dict[int, Any]] = {}  # the shared objects in each global, by token
         self._loading: list[dict[int, Any] | None] = []  # the same for globals being loaded; None for a mere copy
@@ -106,12 +106,16 @@ class Binder:
         self.need(
             [name for name, one in self.current.items() if one.kind == Kind.IMPORTED]
         )  # the block may change them
-        main = vars(sys.modules["__main__"])
-        before, bound = dict(main), set(self._bound)
+        scripts = {current_script(), *(name.module for name in self.current if is_script(name.module))}
+        before = {script: dict(globals_of(script)) for script in scripts}
+        bound = set(self._bound)
         yield
         self._initialized = True
-        assigned = [variable for variable, value in main.copy().items() if before.get(variable, ABSENT) is not value]
-        self._own = {GlobalName(current_script(), variable) for variable in assigned} - (self._bound.keys() - bound)
+        newly_bound = self._bound.keys() - bound
+        for script in scripts:
+            for variable, value in globals_of(script).copy().items():
+                if before[script].get(variable, ABSENT) is not value and (script, variable) not in newly_bound:
+                    self._own[variable] = script
 
     def find_in_main(self, variable: str) -> Any:
         """Serve as `__main__.__getattr__`: bind a global that no task has needed yet.
@@ -246,8 +250,9 @@ class Binder:
         """Assign or delete one global as its definition says. A value that fails to load becomes a placeholder."""
         name, inheritance = definition.name, self._inheritance
         namespace, variable = globals_of(name.module), name.variable
-        if name in self._own:
-            pass
+        if variable in self._own and is_script(name.module):
+            with suppress(KeyError):  # a pool may serve many runs of a page
+                namespace[variable] = globals_of(self._own[variable])[variable]
         elif definition.kind == Kind.INHERITED:
             if inheritance is not None and self._bound.get(name, definition.key) != definition.key:
                 namespace[variable] = inheritance.values[name]  # a late task of an earlier context
