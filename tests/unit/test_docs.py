@@ -75,7 +75,7 @@ def test_modules_exist(page: Path) -> None:
 
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
-FOREIGN = {"MagicMock", "SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
+FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
 """Names of Python and systemd."""
 OF_CELERY_AND_RQ = {"AsyncResult", "app.send_task", "get_current_job", "job.get_status", "job.latest_result"}
 FOREIGN_MODULES = (

@@ -27,8 +27,7 @@ def outcome(function):
 
 def judge(function, expected, fetch_result):
     actual, message = outcome(fetch_result)
-    refuses_mock = "mocked" in expected and actual == "raises Unpicklable"
-    if actual == expected or refuses_mock:
+    if actual == expected:
         record("right")
         return
     symptom = actual if actual.startswith("raises ") else "wrong value"

@@ -49,18 +49,61 @@ def test_the_real_thing_never_runs_under_a_mock(tmp_path: Path, warm: bool) -> N
         class Mailer:
             def send(self): return "real"
         mailer, session, table = Mailer(), post.Session(), {"send": send}
-        def use(): return send(), Mailer().send(), mailer.send(), table["send"](), post.send(), session.get()
+        def use():
+            results = send(), Mailer().send(), mailer.send(), table["send"](), post.send(), session.get()
+            return [one if type(one) in (str, int) else "mocked" for one in results]
     """
     text = """
         names = "session", "send", "Mailer", "Mailer.send", "mailer", "mailer.send", "post", "post.send", "session.get"
         patches = [mock.patch(f"shop.{name}") for name in names]
         patches += [mock.patch("shop.send", autospec=True), mock.patch.dict(shop.table, send=mock.MagicMock())]
         for patch in patches:
-            with patch: refused(shop.use, "mock")
+            with patch: assert "mocked" in run(shop.use); same(shop.use)
             same(shop.use)
-        with mock.patch("shop.send", mock.Mock(return_value=3)): same(shop.use)
+        with mock.patch("shop.send", side_effect=(line for line in "ab")): refused(shop.use, "generator")
     """
     check(tmp_path, module, text, warm)
+
+
+def test_a_mock_keeps_its_configuration(tmp_path: Path) -> None:
+    module = """
+        import asyncio
+        api = None
+        def double(number): return 2 * number
+        async def fetch(): return "real"
+        class Store:
+            def get(self, key): return "real"
+        def call(): return double(4), asyncio.run(fetch()), Store().get("a")
+        def use():
+            with api.open() as file: return file.read(), list(api), api.size, api.kind, str(api)
+        def read(): return open("missing").read()
+    """
+    text = """
+        with mock.patch("shop.double", wraps=shop.double), mock.patch("shop.fetch", return_value=1): same(shop.call)
+        with mock.patch("shop.Store.get", autospec=True, side_effect=lambda store, key: key): same(shop.call)
+        with mock.patch("shop.Store", autospec=True) as store, mock.patch("shop.fetch", autospec=True) as fetch:
+            for fetch.return_value in (1, 2):
+                store.return_value.get.side_effect = [5, 6]
+                same(shop.call); same(shop.call)
+        with mock.patch("shop.api", size=3) as api:
+            api.open.return_value.__enter__.return_value.read.return_value = "text"
+            api.__iter__.return_value, api.__str__ = [1], lambda _: "shown"
+            type(api).kind = mock.PropertyMock(return_value="kind")
+            same(shop.use); same(shop.use)
+        with mock.patch("shop.open", mock.mock_open(read_data="data")): refused(shop.read, "generator")
+    """
+    check(tmp_path, module, text)
+
+
+def test_an_initializer_serves_every_run_of_a_page(tmp_path: Path) -> None:
+    (tmp_path / "page.py").write_text("model = None\ndef load():\n global model; model = 7\ndef use(): return model")
+    text = """
+        import runpy
+        from zcluster.shipping.program import Program
+        runner.program = Program(initializer=runpy.run_path("page.py", run_name="__main__")["load"])
+        assert [run(runpy.run_path("page.py", run_name="__main__")["use"]) for _ in range(12)] == [7] * 12
+    """
+    check(tmp_path, "", text)
 
 
 def test_a_patch_of_the_standard_library_is_reported(tmp_path: Path) -> None:

@@ -18,8 +18,9 @@ import types
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import is_importable
-from zcluster.shipping.pickling.placeholders import UnavailableMock, is_mock, is_unavailable
+from zcluster.shipping.pickling.placeholders import is_unavailable
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance, is_python_instance
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
@@ -32,10 +33,8 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
     if old is new:
         return True
     if is_unavailable(new):
-        if type(new) is UnavailableMock:
-            return kind is UnavailableMock or is_mock(old)
-        return kind not in PLAIN and kind is not UnavailableMock and old is not ABSENT
-    if kind is not type(new) or old is ABSENT or new is ABSENT:
+        return kind not in PLAIN and not is_mock(old) and old is not ABSENT
+    if kind is not type(new) or is_mock(old) or is_mock(new) or old is ABSENT or new is ABSENT:
         return False
     if kind in PLAIN:
         return bool(old == new or (old != old and new != new))  # noqa: PLR0124

@@ -32,6 +32,7 @@ from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.futures import is_future, reduce_future
+from zcluster.shipping.pickling.mocks import is_mock, reduce_mock
 from zcluster.shipping.pickling.modules import (
     MAIN_MODULES,
     attribute,
@@ -51,7 +52,6 @@ from zcluster.shipping.pickling.placeholders import (
     Unavailable,
     UnavailableClass,
     reason_of,
-    reduce_mock,
     unavailable_class,
 )
 from zcluster.shipping.pickling.plain import BoundedFile, Keep, TooBig, is_being_changed
@@ -329,8 +329,8 @@ class Pickler(pickle.Pickler):
         root = self._root
         if issubclass(kind, _CODE):
             self.code.append(value)
-        if self._style.use == "global" and (mock := reduce_mock(value)):
-            return mock
+        if self._style.use == "global" and is_mock(value):
+            return reduce_mock(value)
         if root is not None and value is root.value:
             self._root = None
             return self._global(root.name, root.serial, value)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import types
 import warnings
 from typing import Any, Final
 
@@ -33,30 +32,10 @@ class Unavailable:
         object.__setattr__(self, "_reason", reason)
 
     def __reduce__(self) -> tuple[type[Unavailable], tuple[str]]:
-        return type(self), (reason_of(self),)
+        return Unavailable, (reason_of(self),)
 
     def __repr__(self) -> str:
         return f"<not available here: {reason_of(self)}>"
-
-
-class UnavailableMock(Unavailable):
-    """A placeholder for a mock. Unlike others, it is never taken for the real object that a runner has there."""
-
-
-def is_mock(value: Any) -> bool:
-    """Return whether `unittest.mock` has made the value. With `autospec`, it makes functions that hold a mock."""
-    if type(value) is types.FunctionType:
-        value = vars(value).get("mock")
-    return issubclass(type(value), getattr(sys.modules.get("unittest.mock"), "NonCallableMock", ()))
-
-
-def reduce_mock(value: Any) -> tuple[Any, ...] | None:
-    """Reduce a mock to a placeholder. Return None for a plain `Mock`, which can be copied, and for any other value."""
-    if type(value).__module__ == "unittest.mock" and type(value).__name__ == "_Call":
-        return tuple, ()  # the record of a call, which cannot be unpickled
-    if not is_mock(value) or (type(value).__name__ == "Mock" and value.__class__ is type(value)):
-        return None
-    return UnavailableMock, (f"the mock {value!r} is not available here. Patch with a function instead. {REMEDY}",)
 
 
 class UnavailableClass(type):
@@ -71,7 +50,7 @@ def unavailable_class(name: str, reason: str) -> type:
 
 
 def is_unavailable(value: Any) -> bool:
-    return type(value) in (Unavailable, UnavailableMock, UnavailableClass)
+    return type(value) in (Unavailable, UnavailableClass)
 
 
 def reason_of(placeholder: Any) -> str:

@@ -18,8 +18,8 @@ from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
 from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, original_name
-from zcluster.shipping.pickling.placeholders import is_mock
 from zcluster.shipping.pickling.rebuild import cell_content
 from zcluster.shipping.pickling.value_types import own_attributes
 from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake

@@ -25,14 +25,15 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.shipping.definitions import UNNAMED, GlobalName
-from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot
 from zcluster.shipping.globals.reach import track_code, track_names
 from zcluster.shipping.globals.variables import Variables, is_light
 from zcluster.shipping.pickling.bytecode import uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, is_importable, original_name, replaced
 from zcluster.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
-from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, is_mock
+from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable
 from zcluster.shipping.pickling.plain import Evaluated, TooBig, plain_pickle
 from zcluster.shipping.pickling.rebuild import Reference, cell_content, make_lasting, original
 from zcluster.shipping.pickling.value_types import (
@@ -48,6 +49,7 @@ from zcluster.shipping.script import GENERATORS
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.module_state import (
     LAYERS_MAX,
+    MOCK,
     WRAPPERS,
     Action,
     ModuleState,
@@ -353,6 +355,8 @@ class ModuleDescription:
             entry.detector.add_part(functools.partial(value_at, path=path), self.module, value)
         if value is ABSENT:
             entry.slots[path] = Slot(Action.DELETE, b"", True)
+        elif is_mock(value):
+            self._add_pickle(entry, path, value, Slot(Action.REPLACE, b"", True, MOCK))
         elif original_name(value) == (self.name, ".".join(map(str, path))):
             entry.slots[path] = Slot(Action.RESTORE, b"", True)
         else:
@@ -375,7 +379,7 @@ class ModuleDescription:
             Action.KEEP, b"", entry.assigned, mark, id(value), entry.serial, reached=entry.reached, merges=is_named
         )
         if is_mock(value):
-            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REPLACE, mark=MOCK))
         elif issubclass(kind, type | types.ModuleType):
             self._add_definition(entry, path, value, slot)
         elif kind is types.FunctionType or kind in WRAPPERS:
@@ -544,7 +548,10 @@ class ModuleDescription:
             lazy |= path[0] not in self.own.defined and bool(self.own.users_of("globals"))
             slot = slot._replace(lazy=lazy, peers=self.own.peers_of(entry.path))
         entry.slots[path] = slot
-        if not is_frozen(value) and slot.action is not Action.KEEP and not _is_mapped(value):
+        if is_mock(value):
+            with suppress(Exception):
+                entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
+        elif not is_frozen(value) and slot.action is not Action.KEEP and not _is_mapped(value):
             self._track_content(entry, value, slot, is_complete)
 
     def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
@@ -608,7 +615,7 @@ class ModuleDescription:
         entry.code += pickler.code
         track_names(entry.detector, pickler)
         held, _ = track_code(entry.detector, pickler)
-        if slot.action is not Action.KEEP and not is_mock(value):
+        if slot.action is not Action.KEEP:
             for part in held:
                 if not is_frozen(part) and _is_data(part, False):
                     self._track_content(entry, part, slot, True)

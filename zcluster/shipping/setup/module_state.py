@@ -27,11 +27,11 @@ from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals import merging
 from zcluster.shipping.pickling import classes, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
+from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import MAIN_MODULES, originals, refilled
 from zcluster.shipping.pickling.placeholders import (
     REMEDY,
     Unavailable,
-    UnavailableMock,
     is_unavailable,
     reason_of,
     warn,
@@ -42,6 +42,8 @@ SlotPath = tuple[str | int, ...]
 """The way from a module to a value: names of attributes, and indexes of a function's cells."""
 IMPORTED: Final = "<imported>"
 """The second step of a path into a class whose name the program has given to another object."""
+MOCK: Final = "a mock"
+"""The mark of every mock. If one cannot be sent, the real object must not take its place."""
 LAYERS_MAX: Final = 8
 WRAPPERS: Final[Mapping[type, tuple[str, ...]]] = {
     property: ("fget", "fset", "fdel"),
@@ -337,6 +339,8 @@ class ModuleApplier:
 
     def _stays_imported(self, path: SlotPath, slot: Slot) -> bool:
         """Return whether a value that cannot be sent may be what the module has made for itself."""
+        if slot.mark == MOCK:
+            return False
         if slot.lazy or self.state.names is None:
             return True
         if path[-1] == "__dict__":
@@ -441,14 +445,20 @@ def _is_empty(value: Any) -> bool:
 
 
 def _missing_part(value: Any) -> str:
-    """Return the reason of a placeholder in the value; empty if there is none. That of a mock does not count."""
+    """Return the reason of a placeholder in the value; empty if there is none. One in a mock does not count."""
     seen, todo = set(), [value]
     while todo:
         one = todo.pop()
         kind = type(one)
-        if is_unavailable(one) and kind is not UnavailableMock:
+        if is_unavailable(one):
             return reason_of(one).partition(". Create it")[0]
-        if kind not in PLAIN and id(one) not in seen and kind not in _CODE and not issubclass(kind, type):
+        if (
+            kind not in PLAIN
+            and id(one) not in seen
+            and kind not in _CODE
+            and not issubclass(kind, type)
+            and not is_mock(one)
+        ):
             seen.add(id(one))
             todo += gc.get_referents(one)
     return ""

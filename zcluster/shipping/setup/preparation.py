@@ -20,9 +20,10 @@ from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, is_library, replaced
 from zcluster.shipping.pickling.pickler import GLOBAL, Pickler
-from zcluster.shipping.pickling.placeholders import Unavailable, is_mock, warn
+from zcluster.shipping.pickling.placeholders import Unavailable, warn
 from zcluster.shipping.pickling.plain import Evaluated, plain_pickle
 from zcluster.shipping.setup import module_state, own_modules, settings
 from zcluster.shipping.setup.applying import Baseline, baselines, received_settings, received_states, received_steps
