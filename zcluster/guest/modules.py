@@ -89,7 +89,7 @@ def _keep_imported(importer: str, names: set[str]) -> None:
     """Keep the modules that have appeared during the import of `importer`."""
     for name in names:
         module = sys.modules.get(name)
-        if type(module) is not ModuleType or getattr(module.__spec__, "_initializing", False):
+        if type(module) is not ModuleType or getattr(vars(module).get("__spec__"), "_initializing", False):
             continue  # another thread is importing it, and may fail
         if not _is_own(name):
             _importers[name] = importer

@@ -38,3 +38,12 @@ def test_the_first_import_may_happen_under_a_fake(run_program, library, before):
         with zcluster.LocalCluster(nodes=1, workers=0) as cluster, cluster.connect() as client:
             client.kv.put("key", b"1")
     """)
+
+
+def test_the_script_may_lack_a_module_spec_as_under_pdb(run_program):
+    run_program("""
+        del __spec__
+        import zcluster
+
+        assert zcluster.Executor.__name__ == "Executor"
+    """)
