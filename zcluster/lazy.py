@@ -30,7 +30,7 @@ class _Connection(NamedTuple):
 
 
 class LazyClient(Client):
-    """A `Client` that connects at its first use. Threads may share it, and a forked child connects anew.
+    """A `Client` that connects at its first use. Threads may share it, and a forked child connects again.
 
     >>> client = LazyClient()  # needs no cluster
 

@@ -1,4 +1,4 @@
-"""What pyfakefs and freezegun have replaced.
+"""Find the real objects that pyfakefs and freezegun have replaced.
 
 Under pyfakefs, `sys.modules` and the globals of all modules hold fakes in place of `os`, `Path` and others. At its
 end it restores the modules that were loaded before, and removes the later ones from `sys.modules` with their fakes.

@@ -1,4 +1,4 @@
-"""What happens when a program closes its last client or executor.
+"""Clean up when a program closes its last client or executor.
 
 Each part of zcluster that holds something for the whole process registers a function that gives it up. Handles of
 actors and services work without a client, and another thread may connect at any moment. So such a function leaves alone

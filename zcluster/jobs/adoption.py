@@ -48,7 +48,7 @@ class Search:
         self._findings: dict[str, Finding] = {}
 
     def forget(self) -> None:
-        """Make the next search list the queues anew."""
+        """Make the next search list the queues again."""
         self._findings.clear()
 
     def queues_to_visit(self, now: float) -> Steps[set[str]]:

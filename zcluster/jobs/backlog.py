@@ -6,7 +6,7 @@
 Everything here is derived from the stored records, so any job runner arrives at the same state. An `Entry` is one
 version of a job. The heaps are not searched when a job changes: they skip entries that are no longer `current`.
 
-After the clock was set back, some records are *misdated*: they were written in the future. Nobody knows which time is
+After the clock was set back, some records are *misdated*: they were written in the future. It is unknown which time is
 wrong, so they stay as they are. Each of their durations also gets a `Countdown`, and new jobs line up behind them.
 """
 
@@ -392,7 +392,7 @@ class Backlog:
 
     # -- misdated jobs ------------------------------------------------------------------------------------------------
     def restart_timers(self) -> None:
-        """Start the countdowns anew, after the clock was set back."""
+        """Start the countdowns again, after the clock was set back."""
         self._countdowns.clear()
         for entry in self.jobs.values():
             self._start_countdowns(entry)

@@ -35,7 +35,7 @@ class Usage(NamedTuple):
 
 
 class QueueView(NamedTuple):
-    """What a scheduler knows of its queue. `usages` has each limited function."""
+    """A scheduler's knowledge of its queue. `usages` has each limited function."""
 
     is_paused: bool
     usages: Mapping[str, Usage]

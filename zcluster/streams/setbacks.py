@@ -1,6 +1,6 @@
 """The times at which the clock was set back, and what they mean for the age of records. Pure.
 
-A record keeps the time that it was given. At a setback, nobody knows which of the two times is wrong:
+A record keeps the time that it was given. At a setback, it is unknown which of the two times is wrong:
 
     the clock was ahead     Records now lie in the future. They count as appended at the setback, which came after them.
                             Otherwise they would never age, and would hold back the removal of all later records.

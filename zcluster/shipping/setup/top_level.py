@@ -27,7 +27,7 @@ TURNS_MAX: Final = 2000
 
 
 class Reading(NamedTuple):
-    """What was found out about one top-level statement.
+    """The findings about one top-level statement.
 
     Attributes:
         scopes: the values before each statement that it leads to, for each time that the statement was read.

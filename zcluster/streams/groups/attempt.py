@@ -6,7 +6,7 @@ Nothing tells which records a transaction is meant for, so these rules hold for 
   * The first transaction commits the whole batch, as *unconfirmed*. The function's return confirms it. After a failure
     the batch cannot come again, since that would repeat the transaction, so the group stores a `Doubt`.
   * A second transaction first takes the commit back. The group then gets single records until the next deploy.
-  * A transaction that begins after the return is refused. Nobody may see that error, so the group stores a `Doubt`.
+  * A transaction that begins after the return is refused. That error may go unseen, so the group stores a `Doubt`.
 
     WHOLE --a second transaction--> DIVIDED --the first was applied--> SHARED
                                             '-it was not-------------> REFUSED
