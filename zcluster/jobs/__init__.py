@@ -20,7 +20,7 @@ Read in this order:
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
     steps         one call of a step; `deadlines` and `parameters` keep waits and arguments right across deploys
-    branches      the order of events in an async workflow
+    branches      the order of events in an async workflow; `fallbacks` keeps its timeouts across retries
     children      storing a workflow's children, and `child_retries`; `messages` has the values of `send`
     journal       a run's reads and fenced writes; `uncommitted` holds back steps until their SQL transaction commits
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging

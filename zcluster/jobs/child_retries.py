@@ -11,6 +11,7 @@ workflow does this itself, so the order in which a user retries parents and chil
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -63,7 +64,12 @@ def store_verdict(journal: Journal, error: BaseException) -> None:
 
 def _failed_jobs(error: BaseException) -> set[tuple[str, str]]:
     """Return the queue and id of each job whose JobFailed has led to an exception."""
-    jobs = set()
+    infos = [getattr(origin, "info", None) for origin in origins(error) if isinstance(origin, JobFailed)]
+    return {(info.queue, info.id) for info in infos if info is not None}
+
+
+def origins(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception with its causes, contexts and members, at any depth."""
     visited = set()
     pending: list[BaseException | None] = [error]
     while pending:
@@ -71,13 +77,10 @@ def _failed_jobs(error: BaseException) -> set[tuple[str, str]]:
         if current is None or id(current) in visited:
             continue
         visited.add(id(current))
-        info = getattr(current, "info", None) if isinstance(current, JobFailed) else None
-        if info is not None:
-            jobs.add((info.queue, info.id))
+        yield current
         if isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
         pending += [current.__cause__, current.__context__]
-    return jobs
 
 
 def _explain(error: BaseException, child_ids: list[str]) -> None:

@@ -336,6 +336,7 @@ class JobTask:
         """Decode the arguments, and call the job's function. A coroutine is returned without being run."""
         run = current.get()
         run._parameter_names = self._signature.positional_names
+        run._job_function = self._function
         journal = run._journal
         if journal.record.texts:
             arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts)
@@ -372,6 +373,8 @@ class JobTask:
         if journal.failed_children and journal.ending is None:
             with suppress(Replaced, Suspend):
                 child_retries.store_verdict(journal, error)
+        if journal.before_wait is not None and journal.ending is None:
+            journal.fallbacks.note_failure(error)
         if journal.ending is not None:
             return self._ended(journal, journal.ending)
         skipped = stacks.count_callers(error)

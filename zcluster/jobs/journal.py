@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
     from zcluster.jobs.branches.timeline import Timeline
+    from zcluster.jobs.fallbacks import Fallbacks
 
 T = TypeVar("T")
 
@@ -94,8 +95,10 @@ class Journal:
         in_flight: the steps that have begun and are not stored yet, on any thread.
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
+        fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
     """
 
+    fallbacks: Fallbacks
     has_data = False
     has_received = False
     may_rerun = True

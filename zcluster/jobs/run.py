@@ -5,7 +5,7 @@ begins from the top. For that run to take the same path, everything that the wor
 
     a result, a signal, a timeout      for the life of the job
     the failure of a step or a child   until the attempt itself fails; a retry tries the step or child again
-    the order of events in branches    likewise, with the cancellations of steps; see `branches`
+    the order of events in branches    likewise, with the cancellations of steps; see `branches` and `fallbacks`
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import children, deadlines, messages, parameters, records, room
+from zcluster.jobs.fallbacks import Fallbacks
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, enclosing_step, step_write
 from zcluster.jobs.options import Duration, checked_duration, checked_name, checked_time
@@ -93,6 +94,7 @@ class Run:
 
     _progress_at = 0.0
     _parameter_names: Sequence[str] = ()
+    _job_function: Callable[..., Any] | None = None
 
     def __init__(self, journal: Journal) -> None:
         self.id = journal.id
@@ -175,7 +177,9 @@ class Run:
             if timeline is not None:
                 from zcluster.jobs.branches import awaiting
 
-                awaiting.before_blocking_step(call)
+                awaiting.before_blocking_step(timeline, call)
+            else:
+                call.warn_if_concurrent()
             result = call.run()
         typed: T = result
         return typed
@@ -205,7 +209,7 @@ class Run:
         if journal.timeline is not None and journal.timeline.is_in_body():
             from zcluster.jobs.branches.awaiting import SleepCall
 
-            return SleepCall(journal.timeline, name, duration, block).begin()
+            return SleepCall(journal.timeline, name, duration, block).begin(self._job_function)
         block()
         return EndedSleep()
 
@@ -357,7 +361,8 @@ class Run:
         """Return a child's decoded result, for `Child.result`. Note in the journal whether the child has failed."""
         try:
             result = self._child_outcome(name, QueueKeys(queue), child_id, timeout)
-        except JobFailed:
+        except JobFailed as error:
+            self._journal.fallbacks.failures.append(error)
             self._journal.failed_children[name] = (queue, child_id)
             raise
         self._journal.failed_children.pop(name, None)
@@ -423,6 +428,8 @@ class Run:
             message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
             self._journal.halt(Conflict(message))
         self._used.add(name)
+        if kind != "sleep" and not enclosing_step.get():
+            self._journal.fallbacks.note_call(name)
         timeline = self._journal.timeline
         if timeline is not None and timeline.is_in_body():
             timeline.note_call(name)
@@ -447,6 +454,7 @@ class Run:
         with self._preparing:
             if journal.before_wait is None:
                 journal.load()
+                journal.fallbacks = Fallbacks(journal)
                 parameters.keep(journal, self._parameter_names)
                 journal.before_wait = self._before_wait
         if journal.timeline is not None:

@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -22,7 +23,7 @@ from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
 from zcluster.errors import TooLarge, WrongType
 from zcluster.jobs import records
-from zcluster.jobs.journal import Journal, enclosing_step, step_write
+from zcluster.jobs.journal import LOGGER, Journal, enclosing_step, step_write
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import Signature
@@ -59,6 +60,16 @@ def reading(journal: Journal, what: str) -> Iterator[None]:
         unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
         unfit.__cause__ = error
         journal.halt(unfit)
+
+
+@cache
+def _warn_of_lost_order(function: str) -> None:
+    LOGGER.warning(
+        "%s runs steps side by side on its own threads or event loop, so the order of their ends is not stored. If it "
+        "depends on that order, a later run may take a second path. In that case make it an `async def`, use "
+        "asyncio.to_thread for threads, and install no other loop",
+        function,
+    )
 
 
 @dataclass(eq=False)
@@ -105,6 +116,7 @@ class Call:
             yield
         except Exception as error:
             self.used_names.discard(self.name)
+            self.journal.fallbacks.failures.append(error)
             if not isinstance(error, Retry) and self.failure_name not in self.journal.outcomes:
                 self.store_failure(error)
             raise
@@ -131,6 +143,11 @@ class StepCall(Call):
         """Return the time at which this call has ended in an earlier run, if it has."""
         stored = self.journal.outcomes.get(self.failure_name) or self.journal.steps.get(self.name)
         return None if stored is None else stored.at
+
+    def warn_if_concurrent(self) -> None:
+        """Warn if this step, whose end has no place in a history, begins beside another."""
+        if self.journal.in_flight and not enclosing_step.get():
+            _warn_of_lost_order(self.journal.record.function)
 
     def replay(self) -> Any:
         """Return the stored result, or raise the stored exception."""

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
 import zcluster
@@ -28,6 +29,10 @@ effects: list[str] = []
 @pytest.fixture(autouse=True)
 def no_effects() -> None:
     effects.clear()
+
+
+class OtherLoop(asyncio.SelectorEventLoop):
+    pass
 
 
 def job(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,6 +77,28 @@ def test_a_sleep_without_await_ends_the_run_at_its_call() -> None:
     life = enqueued(flow)
     assert (life.finish(flow), effects) == (None, ["first", "outside"])
     assert not [key for key in life.data if "/history " in key]
+
+
+def rest(number: int) -> None:
+    current_job().sleep(f"rest {number}", seconds=100)
+
+
+@pytest.mark.parametrize("is_in_helper", [False, True])
+def test_a_sleep_without_await_holds_back_the_code_beside_a_branch(is_in_helper: bool) -> None:
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(DAY):
+            branch = asyncio.create_task(step("beside", 50))
+            await current_job().sleep("awaited", 1)
+            if is_in_helper:
+                rest(1)
+            else:
+                current_job().sleep("nap", 100)
+            effects.append(f"outside at {life.seconds:.0f}")
+            await branch
+
+    life = enqueued(flow)
+    assert (life.finish(flow), effects) == (None, ["beside", "outside at 101"])
 
 
 def test_a_bare_sleep_loses_against_a_shorter_timeout_or_step() -> None:
@@ -179,6 +206,21 @@ def test_a_wait_lets_the_step_of_another_thread_finish() -> None:
     assert [key for key in life.data if key.endswith("/step/slow")]
 
 
+def test_steps_on_own_threads_warn_of_their_order(caplog: pytest.LogCaptureFixture) -> None:
+    barrier = threading.Barrier(2)
+
+    @job
+    def flow() -> None:
+        thread = threading.Thread(target=current_job().step, args=("a", lambda: [barrier.wait(), barrier.wait()]))
+        thread.start()
+        barrier.wait()
+        current_job().step("b", barrier.wait)
+        thread.join()
+
+    assert enqueued(flow).finish(flow) is None
+    assert "the order of their ends is not stored" in caplog.text
+
+
 def test_a_retry_does_not_repeat_the_step_beside_a_failed_one() -> None:
     async def fail_once() -> None:
         await work("flaky", 1)
@@ -195,9 +237,6 @@ def test_a_retry_does_not_repeat_the_step_beside_a_failed_one() -> None:
 
 
 def test_another_kind_of_loop_repeats_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    class OtherLoop(asyncio.SelectorEventLoop):
-        pass
-
     async def branch(name: str, seconds: float) -> None:
         await step(name, seconds)
         await nap(f"after {name}", 10)
@@ -241,6 +280,20 @@ def test_a_timeout_ends_a_stream_of_steps_that_never_wait() -> None:
 
     life = enqueued(flow)
     assert (life.finish(flow), round(life.seconds)) == ("failed: TimeoutError", 5)
+
+
+def test_a_timeout_of_anyio_is_replayed() -> None:
+    @job
+    async def flow() -> bool:
+        with anyio.move_on_after(100) as scope:
+            await nap("nap", DAY)
+        with pytest.raises(TimeoutError), anyio.fail_after(100):
+            await step("card", DAY)
+        await nap("end", 100)
+        return scope.cancelled_caught
+
+    life = enqueued(flow)
+    assert (life.finish(flow), round(life.seconds), effects) == (True, 300, ["card"])
 
 
 def test_a_computed_timeout_is_replayed() -> None:
@@ -301,6 +354,72 @@ def test_a_stop_from_outside_is_not_stored_as_a_cancellation() -> None:
             current_job().sleep("nap", 1)
 
     assert enqueued(flow).finish(flow) == ["a", "stop"]
+
+
+# -- retries ----------------------------------------------------------------------------------------------------------
+def fail_twice() -> None:
+    effects.append("ship")
+    if effects.count("ship") <= 2:
+        raise ConnectionError
+
+
+def retried(function: Callable[..., Any], times: int) -> Any:
+    life = enqueued(function)
+    for _ in range(times):
+        assert life.finish(function).startswith("failed")
+        life.retry()
+    return life.finish(function)
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("has_history", [False, True])
+def test_a_retry_keeps_a_fallback(is_in_step: bool, has_history: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    @job
+    async def flow() -> str:
+        way = await pay()
+        await nap("nap", DAY)
+        if is_in_step:
+            current_job().step("ship", fail_twice)
+        else:
+            fail_twice()
+        return way
+
+    if not has_history:
+        monkeypatch.setattr(asyncio, "new_event_loop", OtherLoop)
+    assert (retried(flow, 2), effects) == ("invoice", ["card", "invoice", "ship", "ship", "ship"])
+
+
+def test_a_retry_keeps_the_fallback_of_a_sleep() -> None:
+    @job
+    async def flow() -> None:
+        try:
+            async with asyncio.timeout(100):
+                for number in range(2):
+                    await nap(str(number), 60)
+            await step("card")
+        except TimeoutError:
+            await step("invoice")
+        current_job().step("ship", fail_twice)
+
+    assert (retried(flow, 2), effects) == (None, ["invoice", "ship", "ship", "ship"])
+
+
+@pytest.mark.parametrize("form", ["raised again", "collected", "failed fallback"])
+def test_a_retry_calls_a_step_whose_timeout_has_failed_the_attempt(form: str) -> None:
+    @job
+    async def flow() -> str:
+        try:
+            return await asyncio.wait_for(step("card", 1 if effects else 100), 5)
+        except TimeoutError:
+            if form == "raised again":
+                await step("alert")
+                raise
+            if form == "failed fallback":
+                current_job().step("ship", fail_twice)
+        await step("next")
+        raise RuntimeError("some are missing")
+
+    assert retried(flow, 1) == "card"
 
 
 # -- deploys ----------------------------------------------------------------------------------------------------------

@@ -10,18 +10,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.jobs import deadlines, records
+from zcluster.jobs.branches import statements
 from zcluster.jobs.branches.events import Event, Gate, State
 from zcluster.jobs.branches.shelter import CoroutineProxy, Sheltered
 from zcluster.jobs.branches.timeline import Timeline
-from zcluster.jobs.branches.timers import loop_time
-from zcluster.jobs.branches.turns import FAILURE_PATIENCE_S, uncancelled
-from zcluster.jobs.journal import LOGGER, Suspend, enclosing_step, step_write
+from zcluster.jobs.branches.timers import DELAY_MAX_S, loop_time
+from zcluster.jobs.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
+from zcluster.jobs.journal import LOGGER, Journal, Suspend, enclosing_step, step_write
 from zcluster.jobs.records import Wait
 from zcluster.jobs.request import CLOCK
 from zcluster.jobs.steps import StepCall
@@ -34,7 +36,7 @@ async def step(call: StepCall) -> Any:
     """Run or replay the step of an `async def`."""
     journal = call.journal
     journal.check_going()
-    timeline = journal.timeline
+    timeline, began = journal.timeline, time.monotonic()
     try:
         if timeline is None or not timeline.is_in_body():
             return await _unordered_step(call)
@@ -43,7 +45,16 @@ async def step(call: StepCall) -> Any:
         return await _OrderedStep(timeline, call).run()
     except asyncio.CancelledError:
         call.free_name()
+        if _has_timed_out(journal):
+            journal.fallbacks.note_timeout(call.name, call.event_name, time.monotonic() - began)
         raise
+
+
+def _has_timed_out(journal: Journal) -> bool:
+    """Return whether a cancellation is due to a timeout. Without a history, each counts that follows no failure."""
+    if journal.timeline is None:
+        return not (enclosing_step.get() or interrupt.requested or journal.fallbacks.failures)
+    return journal.timeline.is_in_body() and journal.timeline.history.is_after_timeout()
 
 
 def _current_task() -> asyncio.Task[Any]:
@@ -77,30 +88,29 @@ def _cut_name(call: StepCall) -> str:
     return f"cancelled {call.journal.epoch} {call.number} {call.name}"
 
 
+def _cut_after(call: StepCall) -> float | None:
+    """Return the seconds after which an earlier run has cancelled a step, if that is stored outside the history."""
+    if cut := call.journal.outcomes.get(_cut_name(call)):
+        return float(decode_plain(cut.value))
+    mark = call.journal.fallbacks.kept.get(call.event_name)
+    return None if mark is None else mark.seconds
+
+
 def _store_cut(call: StepCall, seconds: float) -> None:
     if not interrupt.requested and _cut_name(call) not in call.journal.outcomes:
         call.journal.store_outcome(_cut_name(call), "cancellation", records.encode(seconds))
 
 
-@cache
-def _warn_of_lost_order(function: str) -> None:
-    LOGGER.warning(
-        "%s runs steps side by side on another event loop than zcluster's, so the order of their ends is not stored. "
-        "If it depends on that order, make it an `async def`, and install no other loop in its process",
-        function,
-    )
-
-
 async def _unordered_step(call: StepCall) -> Any:
     """Run a step that is alone, inside another step, or on a loop that has no timeline."""
     journal, loop = call.journal, asyncio.get_running_loop()
-    if cut := journal.outcomes.get(_cut_name(call)):
-        await asyncio.sleep(2 * decode_plain(cut.value) + FAILURE_PATIENCE_S)
-        journal.end(uncancelled(journal, call.event_name))
+    if (seconds := _cut_after(call)) is not None:
+        await asyncio.sleep(2 * seconds + FAILURE_PATIENCE_S)
+        refuse_uncancelled(journal, call.event_name)
     if call.ended_at() is not None:
         return call.replay()
-    if journal.in_flight and not enclosing_step.get() and journal.timeline is None:
-        _warn_of_lost_order(journal.record.function)
+    if journal.timeline is None or not journal.timeline.is_in_body():
+        call.warn_if_concurrent()
     began = loop.time()
     try:
         with journal.flying(call):
@@ -129,7 +139,7 @@ class _OrderedStep:
     async def run(self) -> Any:
         timeline, call, event = self._timeline, self._call, self._event
         entry = timeline.history.by_name.get(event.name)
-        if (entry is not None and entry.is_cancelled) or _cut_name(call) in call.journal.outcomes:
+        if (entry is not None and entry.is_cancelled) or _cut_after(call) is not None:
             event.state = State.CUT
         timeline.add(event)
         try:
@@ -206,9 +216,9 @@ class SleepCall:
     block: Callable[[], None]
     has_blocked: bool = False
 
-    def begin(self) -> Sleep:
+    def begin(self, job_function: Callable[..., Any] | None) -> Sleep:
         """Return the awaitable. A workflow that is alone waits at once, since it may never await the call."""
-        if not self.timeline.has_company():
+        if not self.timeline.has_company() or (job_function and statements.is_statement(job_function, self.name)):
             self.block()
             self.has_blocked = True
         return Sleep(self)
@@ -223,7 +233,9 @@ class SleepCall:
                 self.block()
             return
         stored = journal.steps.get(self.name)
-        if self.has_blocked and (stored is None or event.name in timeline.history.begun):
+        if event.name in journal.fallbacks.kept:
+            self._outlast_timeouts(event)
+        elif self.has_blocked and (stored is None or event.name in timeline.history.begun):
             self._serve_again(event, is_first=stored is None)
         elif stored is None:
             self._set_deadline(event, Wait(self.name))
@@ -233,6 +245,10 @@ class SleepCall:
         assert event.gate is not None
         try:
             await event.gate
+        except asyncio.CancelledError:
+            if _has_timed_out(journal) and not self.has_blocked:
+                journal.fallbacks.note_timeout(self.name, event.name)
+            raise
         finally:
             timeline.remove(event)
         journal.check_going()
@@ -251,6 +267,13 @@ class SleepCall:
         if deadlines.has_expired(journal, wait):
             deadline = min(deadline, time.time_ns())
         event.when = loop_time(self.timeline.loop, deadline)
+
+    def _outlast_timeouts(self, event: Event) -> None:
+        """Begin a sleep anew that has timed out in an earlier attempt, since the timeout has also begun anew."""
+        record = self.timeline.journal.record
+        delays = [timer.delay for timer in self.timeline.timers.pending.values()]
+        self.duration += round(min(max(delays, default=0), DELAY_MAX_S) * SECOND)
+        self._set_deadline(event, Wait(self.name, call=record.attempt, retried=record.queued))
 
     def _serve_again(self, event: Event, is_first: bool) -> None:
         """Let a sleep whose time has passed lose against whatever it would have lost against."""
@@ -360,6 +383,8 @@ class ThreadCall:
                 self._outer.set_result(inner.result())
 
 
-def before_blocking_step(call: StepCall) -> None:
+def before_blocking_step(timeline: Timeline, call: StepCall) -> None:
     if _thread.call is not None and not enclosing_step.get():
         _thread.call.before_step(call)
+    elif not timeline.is_in_body():
+        call.warn_if_concurrent()

@@ -110,6 +110,14 @@ class History:
         """Return the entry to replay next, if there is one."""
         return self._entries[self.position] if self.position < len(self._entries) else None
 
+    def is_after_timeout(self) -> bool:
+        """Return whether the latest event that this run has passed, apart from cancellations, is a timer or a sleep."""
+        for position in reversed(range(self.position)):
+            entry = self._entries[position]
+            if not entry.is_cancelled:
+                return bool(entry.timers) or entry.name.startswith("sleep ")
+        return False
+
     def add(self, item: Item, *, can_wait: bool = False) -> None:
         """Add an item. One that can wait is stored only together with others."""
         with self._lock:

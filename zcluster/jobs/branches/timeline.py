@@ -191,8 +191,8 @@ class Timeline:
         return bool(self.history.last_call) and asyncio.current_task() not in self.new_tasks
 
     def has_timeouts(self) -> bool:
-        """Return whether asyncio itself has a timer for the body, as opposed to a library. Any thread may ask."""
-        return any(package_of(timer.callback) == "asyncio" for timer in list(self.timers.pending.values()))
+        """Return whether asyncio or AnyIO has a timer for the body, as opposed to a client. Any thread may ask."""
+        return any(package_of(timer.callback) in ("asyncio", "anyio") for timer in list(self.timers.pending.values()))
 
     def has_company(self) -> bool:
         """Return whether ending the run now would hold up a branch or a timeout, or one that is about to begin."""

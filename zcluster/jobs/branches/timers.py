@@ -20,7 +20,7 @@ TOGETHER_S: Final = 0.05
 """Timers with one name fire together if their deadlines are this close."""
 POLLS_MAX: Final = 10
 """A task whose timers have fired this often, while no step or sleep began or ended, no longer wakes the workflow."""
-_DELAY_MAX_S: Final = 100 * 365 * 86_400.0
+DELAY_MAX_S: Final = 100 * 365 * 86_400.0
 
 
 def package_of(callback: object) -> str:
@@ -28,7 +28,7 @@ def package_of(callback: object) -> str:
 
 
 def time_of_day(loop: asyncio.AbstractEventLoop, when: float) -> int:
-    return time.time_ns() + round(min(when - loop.time(), _DELAY_MAX_S) * SECOND)
+    return time.time_ns() + round(min(when - loop.time(), DELAY_MAX_S) * SECOND)
 
 
 def loop_time(loop: asyncio.AbstractEventLoop, at: int) -> float:
@@ -63,7 +63,13 @@ class Timer(asyncio.TimerHandle):
         super().cancel()
 
     def call(self) -> None:
-        if not self.cancelled():
+        if self.cancelled():
+            return
+        scope = getattr(self.callback, "__self__", None)
+        if package_of(self.callback) == "anyio" and scope is not None and hasattr(scope, "deadline"):
+            # A cancel scope checks the clock, and would ignore a timer that a replay fires early.
+            scope.deadline = min(scope.deadline, self._timers.loop.time())
+        else:
             self.callback(*self.args)
 
 

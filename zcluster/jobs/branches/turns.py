@@ -16,7 +16,7 @@ import asyncio
 import math
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -41,14 +41,15 @@ FAILURE_PATIENCE_S: Final = 10.0
 """How long a function that has raised waits for the steps of its other branches, which a retry would repeat."""
 
 
-def uncancelled(journal: Journal, event_name: str) -> Halt:
-    """Return the ending for a step that an earlier run has cancelled, and this one does not."""
+def refuse_uncancelled(journal: Journal, event_name: str) -> NoReturn:
+    """Fail the job for a step that an earlier run has cancelled, and this one does not."""
+    journal.fallbacks.forget(event_name)
     step = event_name.split(" ", 2)[2]
     message = (
         f"an earlier run of job {journal.id!r} has cancelled the step {step!r}, but this run waits for it. Either the "
         "code has changed, or it depends on something outside its steps. A retry of the job runs that step again"
     )
-    return Halt(Conflict(message))
+    journal.end(Halt(Conflict(message)))
 
 
 class Turns:
@@ -159,7 +160,7 @@ class Turns:
             if event.state is State.HELD:
                 self._timeline.start(event)
             elif event.state is State.CUT and not self._timers.waking() and self._has_rested(PATIENCE_S):
-                self._journal.end(uncancelled(self._journal, event.name))
+                refuse_uncancelled(self._journal, event.name)
         self._fire_unrecorded(self._timers.turn)
 
     def _replay(self, entry: Entry) -> None:
@@ -241,7 +242,7 @@ class Turns:
         timer = min(self._timers.waking(), key=lambda timer: timer.deadline, default=None)
         if sleep is None or sleep.wait is None:
             if timeline.events and timer is None and self._has_rested(FAILURE_PATIENCE_S):
-                self._journal.end(uncancelled(self._journal, next(iter(timeline.events))))
+                refuse_uncancelled(self._journal, next(iter(timeline.events)))
             return
         if timer is not None and timer.deadline >= sleep.when:
             timer = None

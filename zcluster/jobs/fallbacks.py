@@ -1,0 +1,115 @@
+"""Keeping a retry on the path that a workflow took after a timeout.
+
+A retry forgets the history, so that it can call a step again that has timed out. That is wrong once a fallback has
+had its effect. So the first call after a timeout leaves a mark, which also outlasts the death of the process:
+
+    outcome/timed out EVENT    a Mark, for the step or sleep that the timeout has cancelled
+
+In later attempts a marked step is not called, and waits for its timeout. A mark is deleted if no step has succeeded
+since, or if the timeout may have failed the attempt; see `note_failure`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from zcluster.jobs import records
+from zcluster.jobs.child_retries import origins
+from zcluster.jobs.journal import LOGGER, Journal, patiently
+from zcluster.jobs.retries import Retry
+
+KIND: Final = "timed out"
+FAILURES_MAX: Final = 32
+
+
+class Mark(msgspec.Struct, frozen=True, array_like=True):
+    """The epoch in which a call has timed out, and how long it had run. This is a stored format."""
+
+    epoch: str
+    seconds: float
+
+
+@dataclass
+class _Timeout:
+    """`handled` is the TimeoutError in whose handler the workflow has made its next call, if there is one."""
+
+    name: str
+    event_name: str
+    seconds: float
+    handled: TimeoutError | None = None
+
+
+class Fallbacks:
+    """The timeouts of one run.
+
+    Attributes:
+        kept: the marks of earlier attempts, by the name of the event.
+        failures: the latest exceptions that steps and children have raised in this run.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._unmarked: list[_Timeout] = []
+        self._marked: list[_Timeout] = []
+        self.kept: dict[str, Mark] = {}
+        self.failures: deque[Exception] = deque(maxlen=FAILURES_MAX)
+        last_success = max((step.at for step in journal.steps.values() if step.kind != "sleep"), default=0)
+        for name, outcome in list(journal.outcomes.items()):
+            if outcome.kind != KIND:
+                continue
+            mark = msgspec.msgpack.decode(outcome.value, type=Mark)
+            if mark.epoch == journal.epoch:
+                continue
+            event_name = name.removeprefix(f"{KIND} ")
+            if outcome.at < last_success:
+                self.kept[event_name] = mark
+            else:
+                self.forget(event_name)
+
+    def note_timeout(self, name: str, event_name: str, seconds: float = 0.0) -> None:
+        if self._journal.ending is None:
+            self._unmarked.append(_Timeout(name, event_name, seconds))
+
+    def note_call(self, name: str) -> None:
+        """Mark the timeouts that have come before a call, which may be their fallback."""
+        journal = self._journal
+        timeouts = [timeout for timeout in self._unmarked if timeout.name != name]  # another try is no fallback
+        self._unmarked = [timeout for timeout in self._unmarked if timeout.name == name]
+        self._marked += timeouts
+        handled = sys.exception()
+        for timeout in timeouts:
+            timeout.handled = handled if isinstance(handled, TimeoutError) else None
+            outcome = f"{KIND} {timeout.event_name}"
+            if outcome not in journal.outcomes:
+                journal.flush_history()  # or else a death would keep the mark, and lose the timeout
+                journal.store_outcome(outcome, KIND, records.encode(Mark(journal.epoch, timeout.seconds)))
+
+    def note_failure(self, error: BaseException) -> None:
+        """Delete the marks of the timeouts that may be the reason for the exception of an attempt."""
+        causes = {id(cause) for cause in origins(error)}
+        if any(id(failure) in causes for failure in self.failures):
+            return
+        for timeout in self._marked:
+            if timeout.handled is None or id(timeout.handled) in causes or isinstance(error, Retry):
+                self.forget(timeout.event_name)
+                advice = "a retry tries it again, although other steps have followed it"
+            else:
+                advice = "a retry takes its fallback again. To try it again, raise from its TimeoutError"
+            LOGGER.warning("%r has timed out in job %s, and %s", timeout.name, self._journal.id, advice)
+
+    def forget(self, event_name: str) -> None:
+        """Delete a mark, if there is one."""
+        journal, outcome = self._journal, f"{KIND} {event_name}"
+
+        def delete() -> None:
+            transaction = journal.transaction()
+            transaction.delete(journal.data.outcomes + outcome)
+            transaction.commit()
+
+        if journal.outcomes.pop(outcome, None) is not None:
+            patiently(delete)
