@@ -94,6 +94,7 @@ def schedule(
             FORMAT, job.function, arguments, *times, times.next_after(time.time_ns()), "", job.priority, job.hidden
         )
         new = replace(new, texts=texts, adoptable=job.adoptable, lacks_priority=job.lacks_priority)
+        new = replace(new, parameters=template.parameters_for(call[0]))
         value = existing.pop(key, None)
         if value is not None:
             old = records.STORED_SCHEDULE.read(key, value)
@@ -154,7 +155,7 @@ def run_schedule(schedule: Function | str, chosen: Options, value_bytes_max: int
         raise InvalidInput("the job of a schedule has the schedule's options; call run_schedule without options()")
     while True:
         source = yield from _find_schedule(schedule, value_bytes_max)
-        job = source.template.make_encoded(source.arguments, source.texts)
+        job = source.template.make_encoded(source.arguments, source.texts, source.template.record.parameters)
         writes = [job.write]
         if source.value is not None:
             writes.append(Write(source.key, source.value, _with_latest_job(source, source.value, job.id)))
@@ -186,7 +187,9 @@ def _find_schedule(schedule: Function | str, value_bytes_max: int) -> Steps[_Sou
         queue = key.removeprefix(records.ROOT).partition("/")[0]
         spec = JobSpec(stored.function, queue, stored.priority, hide_arguments=stored.hidden)
         chosen = Options(key=records.stored_schedule_key(name), queue="" if stored.adoptable else queue)
-        template = Template(spec, chosen, value_bytes_max, is_declared=not stored.lacks_priority)
+        template = Template(
+            spec, chosen, value_bytes_max, is_declared=not stored.lacks_priority, parameters=stored.parameters
+        )
         return _Source(template, key, value, stored.arguments, stored.texts)
     known = definition.spec_of(definition.defined.get(name))
     if known is not None and known.schedule is not None:

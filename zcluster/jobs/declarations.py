@@ -6,7 +6,7 @@ undeploy, and after a restore. All other options take effect when a job runner c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Mapping
 from functools import partial
 from typing import Final
 
@@ -21,12 +21,13 @@ WRITES_MAX: Final = 4
 """In one transaction, which then has no more operations than that of a single job."""
 
 
-def store(specs: Collection[JobSpec], own: Container[str]) -> Steps[None]:
+def store(specs: Collection[JobSpec], own: Container[str], parameters: Mapping[str, str]) -> Steps[None]:
     """Store the declarations that have changed.
 
     Args:
         own: the functions that the job runner's modules define. An import may be an older copy, so it does not replace
             the declaration of a module that defines the function.
+        parameters: by function, as in a JobRecord.
     """
     while True:  # the next round repeats the writes whose comparison has failed
         stored = yield from listing(DECLARATIONS)
@@ -34,7 +35,9 @@ def store(specs: Collection[JobSpec], own: Container[str]) -> Steps[None]:
         for spec in specs:
             key = DECLARATIONS + spec.name
             is_imported = spec.name not in own
-            new = Declaration(FORMAT, spec.queue, spec.priority, spec.hide_arguments, spec.keep, is_imported)
+            new = Declaration(
+                FORMAT, spec.queue, spec.priority, spec.hide_arguments, spec.keep, is_imported, parameters[spec.name]
+            )
             old = records.DECLARATION.try_read(stored.get(key, b""))
             if new != old and (old is None or old.imported or not is_imported):
                 writes.append(Write(key, stored.get(key), records.encode(new)))
@@ -51,14 +54,13 @@ def load(function: str) -> Steps[Declaration | None]:
     return records.DECLARATION.try_read(value or b"")
 
 
-def find_spec(function: str, queues: Collection[str]) -> Steps[JobSpec | None]:
+def find_spec(function: str, declared: Declaration | None, queues: Collection[str]) -> Steps[JobSpec | None]:
     """Return what the store knows of a function's options, or None if it has never had a job runner.
 
     The record of the job runner that now runs the function in `queues` counts most. One of an earlier release stores
     no declarations, and one that has only stood by may have stored others.
     """
     spec = None
-    declared = yield from load(function)
     if declared is not None:
         spec = JobSpec(function, declared.queue, declared.priority, keep=declared.keep, hide_arguments=declared.hidden)
     runners: dict[str, RunnerRecord] = {}

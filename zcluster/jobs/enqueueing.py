@@ -31,6 +31,7 @@ from zcluster.jobs.overview import read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.request import NewJob, Options, Template, template_of
 from zcluster.jobs.transitions import Write, add_write
+from zcluster.jobs.values import parameter_names
 from zcluster.platform.clock import monotonic
 
 RESOLVE_S: Final = 5.0
@@ -48,14 +49,16 @@ def named_template(function: str, chosen: Options, value_bytes_max: int) -> Step
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
     if known is not None:
-        return Template(definition.required_spec(known), chosen, value_bytes_max)
+        return Template(definition.required_spec(known), chosen, value_bytes_max, parameters=parameter_names(known))
     queues = []  # those whose job runners are asked
     if not chosen.queue or chosen.priority is None:
         queues = yield from named_queues(chosen.queue or None)
-    spec = yield from declarations.find_spec(name, queues)
+    declared = yield from declarations.load(name)
+    parameters = "" if declared is None else declared.parameters
+    spec = yield from declarations.find_spec(name, declared, queues)
     if spec is not None and (yield from _is_held_in_default_queue(spec, chosen)):
         spec = spec._replace(queue=DEFAULT_QUEUE)
-    return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None)
+    return Template(spec or JobSpec(name), chosen, value_bytes_max, is_declared=spec is not None, parameters=parameters)
 
 
 def _is_held_in_default_queue(spec: JobSpec, chosen: Options) -> Steps[bool]:

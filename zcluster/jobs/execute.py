@@ -339,7 +339,8 @@ class JobTask:
         run._job_function = self._function
         journal = run._journal
         if journal.record.texts:
-            arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts)
+            old_names = journal.record.parameters.split()
+            arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts, old_names)
         args, kwargs = parameters.decode(journal, self._signature, arguments)
         return self._function(*args, **kwargs)
 

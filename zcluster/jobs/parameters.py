@@ -1,7 +1,7 @@
 """Keeping a job's arguments with their parameters, when a deploy changes the function's signature.
 
-Arguments are stored by position. A job's record has the names of those positions, if the program that enqueued it had
-the function. Otherwise a workflow stores them at its first step or wait.
+Arguments are stored by position. A job's record has the names of those positions, from the function or from its
+stored declaration. If there was neither, a workflow stores them at its first step or wait.
 """
 
 from __future__ import annotations

@@ -217,6 +217,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True):
     hidden: bool
     keep: int
     imported: bool
+    parameters: str = ""
 
 
 def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
@@ -264,7 +265,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     """A schedule that was made at run time. `cron`, `timezone` and `every` are those of a `schedule.Schedule`.
 
     Attributes:
-        arguments, texts, adoptable, lacks_priority: those of each job.
+        arguments, texts, adoptable, lacks_priority, parameters: those of each job.
         next, job, rewound_from: as in a ScheduleRecord.
     """
 
@@ -282,6 +283,7 @@ class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
     adoptable: bool = False
     lacks_priority: bool = False
     rewound_from: int = 0
+    parameters: str = ""
 
 
 class PauseRecord(msgspec.Struct, frozen=True, array_like=True):

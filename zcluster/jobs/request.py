@@ -147,6 +147,7 @@ class Template:
         function: a job function, or the spec that stands for one which is only known by name.
         value_bytes_max: the store's limit.
         is_declared: False if the spec has only defaults, because nothing is known of the function.
+        parameters: for a spec, those of a JobRecord.
 
     Attributes:
         result_signature: converts the result; None if it is unknown, as when `enqueue` may return another job.
@@ -158,7 +159,12 @@ class Template:
     """
 
     def __init__(
-        self, function: Function | JobSpec, chosen: Options, value_bytes_max: int, is_declared: bool = True
+        self,
+        function: Function | JobSpec,
+        chosen: Options,
+        value_bytes_max: int,
+        is_declared: bool = True,
+        parameters: str = "",
     ) -> None:
         if chosen.replace and not chosen.key:
             raise InvalidInput("replace=True needs a key, which says which jobs are replaced")
@@ -186,7 +192,7 @@ class Template:
             hidden=spec.hide_arguments,
             expires=chosen.expires,
             keep_failed=spec.keep_failed,
-            parameters=" ".join(self.signature.positional_names),
+            parameters=parameters or " ".join(self.signature.positional_names),
             adoptable=not chosen.queue,
             lacks_priority=chosen.priority is None and not is_declared,
         )
@@ -199,7 +205,13 @@ class Template:
             TooLarge: The arguments exceed the size limit.
         """
         arguments, texts = self.encode(args, kwargs)
-        return self.make_encoded(arguments, texts, parent)
+        return self.make_encoded(arguments, texts, self.parameters_for(args), parent)
+
+    def parameters_for(self, args: Sequence[Any]) -> str:
+        """Return the `parameters` of a job's record. A call by name with more arguments may be for the next deploy."""
+        if self.signature is UNTYPED and len(args) > len(self.record.parameters.split()):
+            return ""
+        return self.record.parameters
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[bytes, bytes]:
         """Return the `arguments` and `texts` of a job's record.
@@ -212,8 +224,8 @@ class Template:
         call, texts = shell_arguments.split(args, kwargs)
         return UNTYPED.encode_arguments(call.args, call.kwargs), texts
 
-    def make_encoded(self, arguments: bytes, texts: bytes, parent: Parent | None = None) -> NewJob:
-        """Like `make`, with the results of `encode`.
+    def make_encoded(self, arguments: bytes, texts: bytes, parameters: str, parent: Parent | None = None) -> NewJob:
+        """Like `make`, with the results of `encode` and `parameters_for`.
 
         Raises:
             TooLarge: The arguments exceed `value_bytes_max`.
@@ -221,7 +233,7 @@ class Template:
         chosen = self._options
         now = CLOCK.read()
         job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process
-        record = replace(self.record, created=now, queued=now, arguments=arguments, texts=texts)
+        record = replace(self.record, created=now, queued=now, arguments=arguments, texts=texts, parameters=parameters)
         if chosen.delay:
             record = replace(record, due=time.time_ns() + chosen.delay, due_set=now)
         if parent is not None:

@@ -27,6 +27,7 @@ from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
 from zcluster.jobs.scout import Scout
+from zcluster.jobs.values import parameter_names
 from zcluster.platform.clock import monotonic
 from zcluster.transport import liveness
 
@@ -146,7 +147,8 @@ class JobRunner:
         self._served = [self._new_loop(code, skip_delays, name) for name in self.queues]
         specs = {name: required_spec(function) for name, function in code.functions.items()}
         start_guest = partial(self._start_guest, code, skip_delays)
-        self._scout = Scout(client.kv, specs, code.own, self.queues, directory, self._board, start_guest)
+        names = {name: parameter_names(function) for name, function in code.functions.items()}
+        self._scout = Scout(client.kv, specs, code.own, names, self.queues, directory, self._board, start_guest)
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
         _started.add(self)

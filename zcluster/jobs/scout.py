@@ -27,7 +27,7 @@ class Scout:
 
     Args:
         specs, served, directory: as for a `Search`.
-        own: as for `declarations.store`.
+        own, parameters: as for `declarations.store`.
         start_guest: starts a loop in a queue.
 
     Attributes:
@@ -40,6 +40,7 @@ class Scout:
         kv: KV,
         specs: Mapping[str, JobSpec],
         own: Collection[str],
+        parameters: Mapping[str, str],
         served: Collection[str],
         directory: str,
         board: Board,
@@ -50,6 +51,7 @@ class Scout:
         self._kv = kv
         self._undeclared = [spec for name, spec in specs.items() if not name.startswith(HOOK_PREFIX)]
         self._own = own
+        self._parameters = parameters
         self._search = Search(specs, served, directory)
         self._board = board
         self._start_guest = start_guest
@@ -91,7 +93,7 @@ class Scout:
         """Store the declarations, unless that is done. Jobs must also run in a store that has no room for them."""
         if self._undeclared:
             with suppress(*OUTAGES, TooLarge):
-                steps.run(self._kv, declarations.store(self._undeclared, self._own))
+                steps.run(self._kv, declarations.store(self._undeclared, self._own, self._parameters))
                 self._undeclared = []
         self.has_begun = True
 

@@ -126,9 +126,11 @@ def _value_of(argument: object) -> Any:
     return argument.value
 
 
-def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes) -> bytes:
+def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes, old_names: Sequence[str] = ()) -> bytes:
     """Return a job's encoded arguments with the texts that its function's annotations call for.
 
+    Args:
+        old_names: the parameters for which the positional arguments were meant; see `parameters`.
     Raises:
         WrongType: a parameter would get an integer of more than 64 bits.
     """
@@ -139,4 +141,8 @@ def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes) -> byt
             args[position] = ShellArgument(json.loads(text), text)
     for name, text in keyword_texts.items():
         kwargs[name] = ShellArgument(json.loads(text), text)
+    signature = signature_of(function)
+    for position, name in enumerate(old_names[: len(args)]):
+        if name in signature.positional_names and not hasattr(function, ANNOTATED_ATTRIBUTE):
+            args[position] = _choose_one(signature.converter(signature.positional_names.index(name)), args[position])
     return UNTYPED.encode_arguments(*choose(function, args, kwargs))

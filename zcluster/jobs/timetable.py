@@ -164,7 +164,8 @@ class Timetable:
         if following.job != stored.job:
             record = JobRecord(FORMAT, stored.function, now, now, stored.arguments, 0, stored.priority, line)
             record = replace(record, adoptable=stored.adoptable, lacks_priority=stored.lacks_priority)
-            job = self._job(following.job, replace(record, hidden=stored.hidden, texts=stored.texts))
+            record = replace(record, hidden=stored.hidden, texts=stored.texts, parameters=stored.parameters)
+            job = self._job(following.job, record)
         key = self._keys.stored_schedules + name
         return Write(key, self._values[key], records.encode(following), others=job)
 

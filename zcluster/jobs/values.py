@@ -317,6 +317,15 @@ _signatures: Final[WeakKeyDictionary[Callable[..., Any], Signature]] = WeakKeyDi
 """The keys are weak because the function of a step is often a closure, which may hold much data."""
 
 
+def parameter_names(function: Callable[..., Any]) -> str:
+    """Return the `parameters` of a job's record. Unlike a Signature, this needs none of the annotated types."""
+    signature = _signature(function)
+    if signature is None:
+        return ""
+    kinds = (_Parameter.POSITIONAL_ONLY, _Parameter.POSITIONAL_OR_KEYWORD)
+    return " ".join(name for name, parameter in signature.parameters.items() if parameter.kind in kinds)
+
+
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     """Return a callable's signature, or None if it has none. A class counts as returning its own instances."""
     try:

@@ -61,6 +61,29 @@ def deploy(cluster: zcluster.LocalCluster, tmp_path: Path) -> Callable[[str], No
     return deploy
 
 
+def test_an_inserted_parameter_takes_no_argument_of_a_job_by_name(cluster, client, tmp_path: Path) -> None:
+    def deploy_with(parameters: str) -> None:
+        source = f"import zcluster\n@zcluster.job\ndef send({parameters}):\n    return locals()\n"
+        (tmp_path / "postbox.py").write_text(source)
+        z("-c", str(cluster.directory), "deploy", "postbox", "--directory", str(tmp_path))
+
+    jobs = client.jobs
+    deploy_with("to, code: str")
+    jobs.pause("default")
+    jobs.enqueue("postbox:send", "name", "123")
+    jobs.enqueue("postbox:send", "ahead", 1, "123")
+    z("-c", str(cluster.directory), "jobs", "enqueue", "postbox:send", "shell", "123")
+    jobs.schedule("often", "postbox:send", "schedule", "123", every=0.2)
+    jobs.schedule("seldom", "postbox:send", "trigger", "123", cron="0 0 29 2 *")
+    deploy_with("to, copies: int = 1, code: str = ''")
+    jobs.run_schedule("seldom")
+    until(lambda: len(jobs.describe("waiting")) == 5)
+    waiting = jobs.describe("waiting")
+    jobs.resume("default")
+    for info in waiting:
+        assert jobs.get(info.id).result(WAIT_S) == {"to": info.args[0], "copies": 1, "code": "123"}
+
+
 def test_jobs_from_before_the_first_deploy_are_adopted_unless_their_queue_was_chosen(client, deploy) -> None:
     jobs = client.jobs
     chosen = jobs.options(queue="default", priority=9).enqueue("postbox:send", "eve")

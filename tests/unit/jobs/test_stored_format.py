@@ -95,7 +95,7 @@ def test_the_controls_of_format_1_open() -> None:
 def test_the_declarations_of_format_1_open() -> None:
     sample = load("format-1-declarations.json")
     store, keys = SampleStore(sample), records.QueueKeys("default")
-    spec = run(store, declarations.find_spec("shop:send", []))
+    spec = run(store, declarations.find_spec("shop:send", run(store, declarations.load("shop:send")), []))
     assert (spec.queue, spec.priority, spec.hide_arguments, spec.keep) == ("mail", 7, True, 60 * 10**9)
     early = records.JOB.read("", sample[keys.jobs + "early"])
     assert (early.adoptable, early.lacks_priority, early.due_set) == (True, True, early.created)
