@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import random
 import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -308,6 +309,46 @@ def test_a_computed_timeout_is_replayed() -> None:
     assert (enqueued(flow).finish(flow), effects) == ("invoice", ["card", "invoice"])
 
 
+def test_sleeps_with_jitter_do_not_stall_a_replay() -> None:
+    delays = itertools.count(0.1, 0.001)
+
+    async def poll() -> None:
+        for number in range(5):
+            await asyncio.sleep(next(delays))
+            await step(str(number), 0)
+
+    @job
+    async def flow() -> None:
+        await asyncio.gather(poll(), nap("nap", 100))
+
+    life = enqueued(flow)
+    assert (life.finish(flow), life.seconds < 102) == (None, True)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_requests_outside_steps_do_not_make_a_finished_step_time_out(seed: int) -> None:
+    chance = random.Random(seed)
+
+    async def branch(number: int, semaphore: asyncio.Semaphore) -> None:
+        response = asyncio.Event()
+        asyncio.get_running_loop().call_later(chance.random(), response.set, context=Context())
+        await response.wait()
+        async with semaphore:
+            try:
+                await asyncio.wait_for(step(f"card {number}", 100 if number % 2 else 1 + number / 10), 5)
+            except TimeoutError:
+                await step(f"invoice {number}")
+            await step(f"mail {number}")
+
+    @job
+    async def flow() -> None:
+        semaphore = asyncio.Semaphore(2)
+        await asyncio.gather(*(branch(number, semaphore) for number in range(6)))
+        await nap("nap", DAY)
+
+    assert (enqueued(flow).finish(flow), len(effects)) == (None, 15)
+
+
 def test_equal_timeouts_are_replayed_in_any_order_of_tasks() -> None:
     async def limited(seconds: int) -> str:
         try:
@@ -596,6 +637,21 @@ def test_a_stored_history_is_replayed() -> None:
     life = stored("format-1-history.json")
     assert (life.finish(with_history), effects) == (["ada", "invoice", True], [])
     assert life.seconds == pytest.approx(2 * DAY, abs=30)
+
+
+@job
+async def with_fallback() -> str:
+    """Its sample has failed at the last step."""
+    way = await pay()
+    current_job().step("ship", fail_twice)
+    return way
+
+
+def test_a_stored_timeout_is_kept_by_a_retry() -> None:
+    life = stored("format-1-fallback.json")
+    life.seconds = 100
+    life.retry()
+    assert (life.finish(with_fallback), effects) == ("failed: ConnectionError", ["ship"])
 
 
 def test_branches_that_were_suspended_without_a_history_go_on() -> None:

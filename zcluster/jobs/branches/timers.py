@@ -53,9 +53,12 @@ class Timer(asyncio.TimerHandle):
         self.alarm: asyncio.Handle | None = None
 
     @property
+    def is_sleep(self) -> bool:
+        return getattr(self.callback, "__module__", "") == "asyncio.futures"
+
+    @property
     def name(self) -> str:
-        is_sleep = getattr(self.callback, "__module__", "") == "asyncio.futures"
-        kind = "sleep" if is_sleep else package_of(self.callback)  # the callback itself differs between Pythons
+        kind = "sleep" if self.is_sleep else package_of(self.callback)  # the callback itself differs between Pythons
         return f"timer {self.turn} {kind} {self.delay:.4f}"
 
     def cancel(self) -> None:

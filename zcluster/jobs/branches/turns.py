@@ -67,6 +67,7 @@ class Turns:
         self._alarm_at = math.inf
         self._turn_at = 0.0
         self._gaps = 0
+        self._skipped: list[str] = []
         self._has_explained = False
         self._is_in_gap = False
         self._has_cancelled_main = False
@@ -165,7 +166,10 @@ class Turns:
 
     def _replay(self, entry: Entry) -> None:
         event = self._timeline.events.get(entry.name)
-        if entry.timers and (group := self._timers.matching(entry)):
+        if late := self._late_event():
+            self._skipped.remove(late.name)
+            self._deliver(late)
+        elif entry.timers and (group := self._timers.matching(entry)):
             self._pass_entry()
             self._fire(group)
         elif event is None or event.state is State.CUT:
@@ -177,18 +181,25 @@ class Turns:
             self._pass_entry()
             self._deliver(event)
 
+    def _late_event(self) -> Event | None:
+        """Return a step that has ended after its entry was skipped. If it waited, a timeout might overtake it."""
+        events = map(self._timeline.events.get, self._skipped)
+        return next((event for event in events if event is not None and event.is_ready()), None)
+
     def _bridge_gap(self, entry: Entry) -> None:
         """Deal with an entry for which the body does not wait, at least not yet."""
         timeline = self._timeline
         if not timeline.events and not timeline.threads:
             self._fire_unrecorded(0)
             return
-        if not self._is_in_gap:
+        group = self._timers.nearest(entry) if entry.timers else []
+        has_slept = bool(group) and all(timer.is_sleep and id(timer) in self._timers.due for timer in group)
+        if not self._is_in_gap and not has_slept:  # a sleep with jitter has another delay in each run
             patience = PATIENCE_S if self._gaps < GAPS_MAX else GLANCE_S
             if not self._has_come(max(self._turn_at, timeline.active_at) + patience):
                 return
             self._gaps += 1
-        if entry.timers and (group := self._timers.nearest(entry)):
+        if group:
             self._pass_entry()
             self._fire(group)
             return
@@ -199,6 +210,8 @@ class Turns:
                 self._journal.id,
                 entry.name,
             )
+        if not entry.timers:
+            self._skipped.append(entry.name)
         self._pass_entry()
         self._is_in_gap = True
         self.schedule()
