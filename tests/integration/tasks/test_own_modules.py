@@ -374,3 +374,43 @@ def test_forked_tasks_keep_their_writes_to_a_module_s_shared_array(tmp_path: Pat
         assert vars(shop)["cells"].tolist() == [100] * 3
     """
     check(tmp_path, module, text)
+
+
+@pytest.mark.parametrize("first", ["shop.look()", "run(shop.look)"])
+def test_sentinels_and_objects_of_the_first_use_keep_their_identity(tmp_path: Path, first: str) -> None:
+    module = """
+        UNSET = object()
+        value, tree, leaf = UNSET, None, None
+        def look():
+            global tree, leaf
+            if tree is None: leaf = []; tree = [leaf]
+            return tree[0] is leaf, get()
+        def get():
+            global value
+            if value is UNSET: value = 3
+            return value
+    """
+    check(tmp_path, module, f"{first}; same(shop.look); same(shop.look); put('value', shop.UNSET); same(shop.look)")
+
+
+def test_a_subclass_in_its_base_s_place_has_no_earlier_patch(tmp_path: Path) -> None:
+    text = """
+        class Fake(shop.Item):
+            def rate(self): return super().rate() + 5
+        with mock.patch("shop.Item.rate", lambda self: 2): same(shop.use)
+        with mock.patch("shop.Item", Fake): same(shop.use)
+        same(shop.use)
+    """
+    check(tmp_path, "class Item:\n def rate(self): return 1\ndef use(): return Item().rate()", text)
+
+
+def test_a_reload_of_the_same_code_keeps_the_initializer_s_work(tmp_path: Path) -> None:
+    text = """
+        import importlib
+        from zcluster.shipping.program import Program
+        runner.program = Program(initializer=shop.load)
+        for _ in range(2):
+            assert run(shop.use) == 5
+            importlib.reload(shop)
+    """
+    check(tmp_path, "model = None\ndef load():\n global model; model = 5\ndef use(): return model", text)

@@ -115,7 +115,7 @@ class SetupApplier:
             real = (
                 {os.path.realpath(source.file): source.file for source in self._own.values()} if changed_files else {}
             )
-            self._importer.use(self._own, [real[file] for file in changed_files if file in real])
+            self._importer.use(self._own, [real[file] for file in changed_files if file in real], self.keep_ours)
             self._write_settings(early=True)
             for name, state in received_states.items():
                 if name not in self._own and name in sys.modules and name not in self._modules:

@@ -384,6 +384,8 @@ class ModuleDescription:
             self._add_definition(entry, path, value, slot)
         elif kind is types.FunctionType or kind in WRAPPERS:
             self._add_function(entry, path, value, slot)
+        elif kind is object:
+            self._add_pickle(entry, path, value, slot)
         elif _is_data(value, entry.detailed):
             self._add_data(entry, path, value, slot)
         else:
@@ -572,6 +574,16 @@ class ModuleDescription:
         elif _is_data(value, False):
             entry.detector.add_mapping(value if type(value) is dict else own_attributes(value))
 
+    def _siblings(self, entry: Entry) -> set[int]:
+        """Return the ids of the objects that the module makes on first use together with this one, as `fig, ax`."""
+        if self.own is None or entry.assigned or entry.path[0] not in self.own.rebound:
+            return set()
+        makers = [user for user in self.own.users_of(entry.path[0]) if user.stores & user.tested]
+        values = [
+            self.values[()].get(name) for maker in makers if entry.path[0] in maker.stores for name in maker.stores
+        ]
+        return {id(value) for value in values if value is not entry.value and not is_frozen(value)}
+
     def _limit(self, entry: Entry) -> int:
         if entry.assigned or self.own is None:
             return CHANGED_BYTES_MAX
@@ -586,7 +598,7 @@ class ModuleDescription:
         """Return the slot with its data. A value that has another name is sent as a reference to that."""
         variables = self._variables
         is_from_program = entry.assigned or (entry.proven and self.own is not None and path[0] not in self.own.rebound)
-        name = None if is_frozen(value) else variables.exports.name_of(value)
+        name = None if is_frozen(value) and type(value) is not object else variables.exports.name_of(value)
         if name is None and (is_defined_by_script(value) or (is_from_program and not is_frozen(value))):
             name = variables.name_of(value)
         is_alias = name not in (None, (self.name, *path)) and not (slot.action is Action.REFILL and entry.assigned)
@@ -601,9 +613,11 @@ class ModuleDescription:
             lenient=True,
             bytes_max=self._limit(entry),
             inheritance=variables.inheritance,
-            find_name=functools.partial(_name_in_slot, variables, entry.assigned),
+            find_name=functools.partial(_name_in_slot, variables, entry.assigned, self._siblings(entry)),
             override=functools.partial(_withhold_resource, variables) if is_inherited or not is_from_program else None,
         )
+        if type(value).__name__ == "ndarray" and id(value.base) in self._siblings(entry):
+            raise ValueError("its copy would no longer be a view of another global")
         if name is not None and is_alias:
             pickler.refer(name)
             # A runner may replace the other object when its content changes, so each reading counts as a new one.
@@ -665,8 +679,10 @@ def _is_mapped(value: Any) -> bool:
     )
 
 
-def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalName | None:
+def _name_in_slot(variables: Variables, assigned: bool, siblings: set[int], value: Any) -> GlobalName | None:
     """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
+    if id(value) in siblings:
+        raise ValueError("its copy would no longer share its parts with another global")
     return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
 
 

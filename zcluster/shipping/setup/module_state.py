@@ -214,14 +214,14 @@ class ModuleApplier:
     def begin(self, state: ModuleState) -> None:
         """Restore the attributes that the program has given up, and note the slots that have changed."""
         self.state = state
-        slots = dict.fromkeys(self._deleted(), Slot(Action.DELETE, b"", False)) | state.slots
-        rebound = {path for path, slot in slots.items() if not slot.is_same_object(self._applied.get(path))}
-        rebound |= self._applied.keys() - slots.keys()
+        rebound = {path for path, slot in state.slots.items() if not slot.is_same_object(self._applied.get(path))}
+        rebound |= self._applied.keys() - state.slots.keys()
         for path in reversed(list(self._applied)):
-            if path not in slots or any(path[:length] in rebound for length in range(1, len(path))):
+            if path not in state.slots or any(path[:length] in rebound for length in range(1, len(path))):
                 self._restore(path)
                 self._held_back.pop(path, None)
                 del self._applied[path]
+        slots = dict.fromkeys(self._deleted(), Slot(Action.DELETE, b"", False)) | state.slots
         self._due = {path: slot for path, slot in slots.items() if self._applied.get(path) != slot}
 
     def _deleted(self) -> Iterator[SlotPath]:
@@ -262,7 +262,8 @@ class ModuleApplier:
         if slot.assigned or not any(path[-1] in peers for peers in self._held_back.values()):
             return False
         ours = self._current(path)
-        return _is_empty(ours) or type(ours) is list
+        is_made_here = path not in self._assignments and ours is not self._original(path)
+        return _is_empty(ours) or type(ours) is list or is_made_here
 
     def _apply(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
         """Apply one slot. Raise if the program's value is not available."""
@@ -289,7 +290,7 @@ class ModuleApplier:
         for inner, layer in layers_of(self._original(path)):
             if mark_of(layer) == slot.mark and self._claim(layer, slot):
                 self._restore(path)
-                if inner:
+                if inner or (type(layer) is object and not self.keep_ours):  # a task may have replaced a sentinel
                     self._assign(path, layer)
                 return
         if not slot.data:
@@ -389,7 +390,7 @@ class ModuleApplier:
         return self._current(path)
 
     def _assign(self, path: SlotPath, value: Any) -> None:
-        assignment = _Assignment(value_at(self._module, path[:-1]), self._current(path))
+        assignment = _Assignment(value_at(self._module, path[:-1]), self._original(path))
         _put(assignment.owner, path[-1], value)
         self._assignments.setdefault(path, assignment)
         originals.setdefault(GlobalName(self._name, ".".join(map(str, path))), assignment.original)

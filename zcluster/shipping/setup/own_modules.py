@@ -345,17 +345,20 @@ class Importer:
             name, source.file, loader=loader, submodule_search_locations=source.package_path
         )
 
-    def use(self, sources: dict[str, Source], changed_files: list[str]) -> None:
+    def use(self, sources: dict[str, Source], changed_files: list[str], only_edited: bool = False) -> None:
         """Import from these sources from here on, and reload the modules that the program has reloaded.
 
         Args:
             changed_files: the files that have changed since this process imported them from disk.
+            only_edited: skip a reload of the same code, which would drop what an initializer has put into the module.
         """
         before, self._sources = {**_inherited_sources(), **self._sources}, sources
         if sources and self not in sys.meta_path:
             sys.meta_path.insert(0, self)
         for name, source in sources.items():
             outdated = before[name] != source if name in before else source.file in changed_files
+            if only_edited and name in before:
+                outdated = before[name].code != source.code
             if outdated and name in sys.modules:
                 module = sys.modules[name]
                 loader = _Loader(name, source, self)
