@@ -36,12 +36,16 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass
 class _Timeout:
-    """`handled` is the TimeoutError in whose handler the workflow has made its next call, if there is one."""
+    """`handled` is the TimeoutError in whose handler the workflow has made its next call, if there is one.
+
+    `is_new` means that this run has stored the mark, so the workflow has not been suspended since.
+    """
 
     name: str
     event_name: str
     seconds: float
     handled: TimeoutError | None = None
+    is_new: bool = False
 
 
 class Fallbacks:
@@ -86,16 +90,20 @@ class Fallbacks:
             timeout.handled = handled if isinstance(handled, TimeoutError) else None
             outcome = f"{KIND} {timeout.event_name}"
             if outcome not in journal.outcomes:
+                timeout.is_new = True
                 journal.flush_history()  # or else a death would keep the mark, and lose the timeout
                 journal.store_outcome(outcome, KIND, records.encode(Mark(journal.epoch, timeout.seconds)))
 
     def note_failure(self, error: BaseException) -> None:
         """Delete the marks of the timeouts that may be the reason for the exception of an attempt."""
         causes = {id(cause) for cause in origins(error)}
-        if any(id(failure) in causes for failure in self.failures):
+        from_steps = {id(cause) for failure in self.failures if id(failure) in causes for cause in origins(failure)}
+        raised_timeouts = {id(cause) for cause in origins(error) if isinstance(cause, TimeoutError)} - from_steps
+        if from_steps and not raised_timeouts:
             return
         for timeout in self._marked:
-            if timeout.handled is None or id(timeout.handled) in causes or isinstance(error, Retry):
+            may_be_reason = id(timeout.handled) in raised_timeouts if raised_timeouts else timeout.is_new
+            if may_be_reason or timeout.handled is None or isinstance(error, Retry):
                 self.forget(timeout.event_name)
                 advice = "a retry tries it again, although other steps have followed it"
             else:

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import anyio
@@ -84,15 +85,49 @@ def rest(number: int) -> None:
     current_job().sleep(f"rest {number}", seconds=100)
 
 
-@pytest.mark.parametrize("is_in_helper", [False, True])
-def test_a_sleep_without_await_holds_back_the_code_beside_a_branch(is_in_helper: bool) -> None:
+class Pacer:
+    def pause(self) -> None:
+        current_job().sleep("pause", 100)
+
+
+class Campaign(Pacer):
+    def pace(self) -> None:
+        self.pause()
+
+
+def linger() -> None:
+    current_job().sleep("linger", 100)
+
+
+pacing = ModuleType("pacing")
+vars(pacing).update(linger=linger)
+
+
+def test_a_sleep_with_a_literal_name_is_told_from_an_awaited_one_with_any_name() -> None:
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(DAY):
+            await asyncio.gather(nap("a", 10), nap("b", 10))
+            linger()
+            effects.append(f"outside at {life.seconds:.0f}")
+
+    life = enqueued(flow)
+    assert (life.finish(flow), effects) == (None, ["outside at 110"])
+
+
+@pytest.mark.parametrize("place", ["job", "function", "method", "module"])
+def test_a_sleep_without_await_holds_back_the_code_beside_a_branch(place: str) -> None:
     @job
     async def flow() -> None:
         async with asyncio.timeout(DAY):
             branch = asyncio.create_task(step("beside", 50))
             await current_job().sleep("awaited", 1)
-            if is_in_helper:
+            if place == "function":
                 rest(1)
+            elif place == "method":
+                Campaign().pace()
+            elif place == "module":
+                pacing.linger()
             else:
                 current_job().sleep("nap", 100)
             effects.append(f"outside at {life.seconds:.0f}")
@@ -445,7 +480,7 @@ def test_a_retry_keeps_the_fallback_of_a_sleep() -> None:
     assert (retried(flow, 2), effects) == (None, ["invoice", "ship", "ship", "ship"])
 
 
-@pytest.mark.parametrize("form", ["raised again", "collected", "failed fallback"])
+@pytest.mark.parametrize("form", ["raised again", "replaced", "alerted", "collected", "failed fallback"])
 def test_a_retry_calls_a_step_whose_timeout_has_failed_the_attempt(form: str) -> None:
     @job
     async def flow() -> str:
@@ -455,12 +490,42 @@ def test_a_retry_calls_a_step_whose_timeout_has_failed_the_attempt(form: str) ->
             if form == "raised again":
                 await step("alert")
                 raise
+            if form == "replaced":
+                await step("alert")
+                raise RuntimeError("the card is slow") from None
+            if form == "alerted":
+                await step("alert")
             if form == "failed fallback":
                 current_job().step("ship", fail_twice)
         await step("next")
         raise RuntimeError("some are missing")
 
     assert retried(flow, 1) == "card"
+
+
+def test_a_retry_keeps_a_fallback_when_a_later_step_times_out() -> None:
+    @job
+    async def flow() -> None:
+        await pay()
+        await asyncio.wait_for(step("ship", 1 if "ship" in effects else 100), 5)
+
+    assert (retried(flow, 1), effects) == (None, ["card", "invoice", "ship", "ship"])
+
+
+def test_a_retry_calls_a_step_whose_timeout_is_raised_together_with_a_failure() -> None:
+    async def mail() -> None:
+        if "report" not in effects:
+            raise ConnectionError
+
+    @job
+    async def flow() -> None:
+        card = asyncio.wait_for(step("card", 1 if effects else 100), 5)
+        results = await asyncio.gather(card, current_job().step("mail", mail), return_exceptions=True)
+        await step("report")
+        if errors := [result for result in results if isinstance(result, Exception)]:
+            raise ExceptionGroup("some have failed", errors)
+
+    assert (retried(flow, 1), effects) == (None, ["card", "report", "card"])
 
 
 # -- deploys ----------------------------------------------------------------------------------------------------------

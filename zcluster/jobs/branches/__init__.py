@@ -16,7 +16,7 @@ Timeouts, semaphores, queues and task groups need no code here. They do the same
     timeline   what the body waits for
     turns      choosing the next event, suspending the run, and winding it down
     awaiting   the body's side: awaiting a step, a sleep or a thread
-    statements the sleeps that are written without `await`
+    statements the sleeps that are written without `await`; `reach` finds the source to search
     shelter    keeping a step alive while a wait unwinds the tasks around it
 
 A workflow that awaits one thing at a time has no order to keep, and stores no history.

@@ -10,10 +10,11 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
-from types import FunctionType
 from typing import Any, NamedTuple
+
+from zcluster.jobs.branches.reach import Reach
 
 
 class _Sleep(NamedTuple):
@@ -23,12 +24,14 @@ class _Sleep(NamedTuple):
 
 def is_statement(function: Callable[..., Any], name: str) -> bool:
     """Return whether a job function has sleeps that can have this name, and all of them are statements."""
-    return {sleep.is_statement for sleep in _sleeps(function) if sleep.names.fullmatch(name)} == {True}
+    matching = [sleep for sleep in _sleeps(function) if sleep.names.fullmatch(name)]
+    literal = [sleep for sleep in matching if sleep.names.pattern == re.escape(name)]
+    return {sleep.is_statement for sleep in literal or matching} == {True}
 
 
 @lru_cache(maxsize=1024)
 def _sleeps(function: Callable[..., Any]) -> list[_Sleep]:
-    nodes = list(_nodes(inspect.unwrap(function)))
+    nodes = list(Reach(inspect.unwrap(function)).nodes())
     statements = {node.value for node in nodes if isinstance(node, ast.Expr)}
     sleeps = []
     for node in nodes:
@@ -38,23 +41,6 @@ def _sleeps(function: Callable[..., Any]) -> list[_Sleep]:
             if arguments.keys() == {"name", "seconds"}:
                 sleeps.append(_Sleep(re.compile(_pattern(arguments["name"]), re.DOTALL), node in statements))
     return sleeps
-
-
-def _nodes(function: FunctionType) -> Iterator[ast.AST]:
-    """Yield the syntax of a function, and of the global functions that it calls by name, at any depth."""
-    functions = [function]
-    for caller in functions:
-        try:
-            source = inspect.getsource(caller)
-            tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-        except Exception:  # there is no source, or its file has changed
-            continue
-        for node in ast.walk(tree):
-            yield node
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-                called = getattr(caller, "__globals__", {}).get(node.func.id)
-                if type(called) is FunctionType and called not in functions:
-                    functions.append(called)
 
 
 def _pattern(name: ast.expr) -> str:
