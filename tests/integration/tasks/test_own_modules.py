@@ -414,3 +414,53 @@ def test_a_reload_of_the_same_code_keeps_the_initializer_s_work(tmp_path: Path) 
             importlib.reload(shop)
     """
     check(tmp_path, "model = None\ndef load():\n global model; model = 5\ndef use(): return model", text)
+
+
+def test_settings_arrive_although_a_resource_is_assigned_beside_them(tmp_path: Path) -> None:
+    module = """
+        import argparse, sqlite3
+        DRY_RUN, RATE, database, bar, args, state = False, None, None, None, None, {}
+        class Bar:
+            def __reduce__(self): return int, ("pickles, but does not load",)
+        def configure():
+            global DRY_RUN, RATE, database, bar, args
+            DRY_RUN, RATE, database, bar = True, 4, sqlite3.connect(""), Bar()
+            args = argparse.Namespace(size=3, database=sqlite3.connect(""))
+            if DRY_RUN: argparse.Namespace()
+        def fill(): state.update(rate=5, database=sqlite3.connect(""))
+        def look(): return DRY_RUN, RATE, args.size, state.get("rate"), bar is None or bool(bar)
+    """
+    check(tmp_path, module, "shop.configure(); shop.fill(); same(shop.look)")
+
+
+def test_a_large_array_is_sent_again_only_when_it_has_changed(tmp_path: Path) -> None:
+    module = """
+        import numpy
+        RATE, weights = 1, numpy.ones(300_000)
+        def step(): weights[:] += 1
+        def look(): return weights[0] * RATE
+    """
+    text = """
+        same(shop.look); shop.step(); same(shop.look)
+        sent = runner.sent_bytes
+        put("RATE", 2); same(shop.look)
+        assert runner.sent_bytes - sent < 10_000
+    """
+    check(tmp_path, module, text)
+
+
+def test_a_library_object_follows_patches_of_its_method_and_of_its_class(tmp_path: Path) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/post.py").write_text("class Session:\n def get(self): return 'real'")
+    module = """
+        import sys; sys.path.append("site-packages")
+        import post
+        session = post.Session()
+        def use(): return session.get()
+    """
+    text = """
+        with mock.patch("shop.session.get", lambda: 1): same(shop.use)
+        with mock.patch("post.Session.get", return_value=2): same(shop.use)
+        same(shop.use)
+    """
+    check(tmp_path, module, text)

@@ -24,7 +24,7 @@ class CodeInfo:
         self.bytes = marshal.dumps(code)
         self.reads: dict[str, None] = {}
         self.loads: set[str] = set()
-        self.tested: set[str] = set()  # loaded for a condition
+        self.tested: set[str] = set()  # loaded for a condition, before the code itself assigns them
         self.stores: set[str] = set()
         self.stored_attributes: set[str] = set()
         self.strings: list[str] = []
@@ -40,7 +40,8 @@ class CodeInfo:
         for position, instruction in enumerate(instructions):
             operation, name = instruction.opname, instruction.argval
             following = instructions[position + 1 : position + 4]
-            if operation in ("LOAD_GLOBAL", "LOAD_ATTR") and any("JUMP" in later.opname for later in following):
+            is_read = operation in ("LOAD_GLOBAL", "LOAD_ATTR") and name not in self.stores
+            if is_read and any("JUMP" in later.opname for later in following):
                 self.tested.add(name)
             if operation in ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"):
                 self.reads[name] = None

@@ -92,9 +92,9 @@ class SetupApplier:
         with suppress(ValueError):
             sys.meta_path.remove(self._importer)
 
-    def _gather(self, kind: str) -> dict[str, Any]:
+    def _gather(self, kind: str) -> dict[Any, Any]:
         """Merge the entries of one kind, such as "settings", from all parts of the set-up."""
-        entries: dict[str, Any] = {}
+        entries: dict[Any, Any] = {}
         for part in self._parts.values():
             entries.update(part.get(kind, {}))
         return entries
@@ -108,6 +108,8 @@ class SetupApplier:
         self._own = self._gather("sources")
         received_states.update(dict.fromkeys(received_states, ModuleState({}, False)))
         received_states.update({**self._inherited.states, **self._gather("states")})
+        for (name, path), slot in self._gather("slots").items():
+            received_states[name] = received_states[name]._replace(slots={**received_states[name].slots, path: slot})
         received_settings.update({*settings.CHANGED_BY.values()} & {*map(settings.kind_of, self._gather("settings"))})
         received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
         self._replaying = True

@@ -27,7 +27,7 @@ from typing import Any, Final
 from zcluster.shipping.definitions import UNNAMED, GlobalName
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot
 from zcluster.shipping.globals.reach import track_code, track_names
-from zcluster.shipping.globals.variables import Variables, is_light
+from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_light
 from zcluster.shipping.pickling.bytecode import uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.mocks import is_mock
@@ -125,6 +125,7 @@ class ModuleDescription:
         owners: the module and its classes.
         values: their attributes, as they were read.
         entries: lacks the attributes that are simple and not detailed, which are most.
+        light, large: `state` in two parts, so that a small change does not send the large slots again.
         detector: for any change of the module, except those of `Entry.rare`.
         reads: the globals of the script that the slots refer to.
     """
@@ -139,6 +140,8 @@ class ModuleDescription:
         self.detector = ChangeDetector()
         self.reads: list[GlobalName] = []
         self._rare = ChangeDetector()
+        self.light = ModuleState({}, False)
+        self.large: dict[SlotPath, Slot] = {}
         self._variables = variables
         self._assigned: frozenset[SlotPath] | None = None
         self._setup = False
@@ -157,6 +160,10 @@ class ModuleDescription:
                 slots.update(entry.slots)
             names = {path: list(values) for path, values in self.values.items()}
             self._state = ModuleState(slots, self._setup, names if self.own else None)
+            self.large = {path: slot for path, slot in slots.items() if len(slot.data) > LIGHT_BYTES_MAX}
+            self.light = self._state
+            if self.large:
+                self.light = self._state._replace(slots={path: slots[path] for path in slots if path not in self.large})
         return self._state
 
     def is_current(self, assigned: frozenset[SlotPath], setup: bool) -> bool:
@@ -530,9 +537,10 @@ class ModuleDescription:
         if entry.reached:
             self._add_layers(entry, path, dict(layers_of(value)))
             entry.detector.add_length(attributes)
-            for name in [name for name, one in attributes.copy().items() if is_mock(one)]:
-                entry.detector.add_part(attributes.get, name, attributes[name])
-                self._add(entry, (*path, name), attributes[name])
+            for name, patch in attributes.copy().items():
+                if is_mock(patch) or (is_own_function(patch) and callable(getattr(type(value), name, None))):
+                    entry.detector.add_part(attributes.get, name, patch)
+                    self._add(entry, (*path, name), patch)
 
     # -- pickling -----------------------------------------------------------------------------------------------------
     def _add_pickle(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool = False) -> None:
@@ -545,10 +553,14 @@ class ModuleDescription:
             subject = ".".join(map(str, (self.name, *entry.path)))
             slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
         is_complete = slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
-        if not is_complete and self.own is not None:
+        is_object = not is_frozen(value) and type(value) not in (*CONTAINERS, Evaluated)
+        may_not_load = path == entry.path and is_object and entry.detailed
+        if self.own is not None and (not is_complete or may_not_load):
             lazy = slot.lazy or own_modules.assigns(entry.path if path[-1] == "__dict__" else path)
             lazy |= path[0] not in self.own.defined and bool(self.own.users_of("globals"))
-            slot = slot._replace(lazy=lazy, peers=self.own.peers_of(entry.path))
+            peers = self.own.peers_of(entry.path)
+            is_settings = type(value).__name__.endswith("Namespace") and not peers  # only its open files are missing
+            slot = slot._replace(lazy=lazy and not is_settings, peers=peers)
         entry.slots[path] = slot
         if is_mock(value):
             with suppress(Exception):
@@ -561,10 +573,12 @@ class ModuleDescription:
         if type(value) is dict and len(value) <= LONG_ENTRIES and all(map(is_frozen, [*value, *value.values()])):
             entry.detector.add_mapping(value)
             return
-        if slot.action is not Action.TOO_BIG and (entry.assigned or len(slot.data) <= REACHED_BYTES_MAX):
+        is_array = type(value).__name__ == "ndarray"
+        if slot.action is not Action.TOO_BIG and (entry.assigned or is_array or len(slot.data) <= REACHED_BYTES_MAX):
             with suppress(Exception):
                 taken = self._variables.snapshot(value)
-                is_cheap = is_complete and len(slot.data) <= SLOT_BYTES_MAX and _is_data(value, True)
+                size_bytes = len(taken.data if isinstance(taken, PickleSnapshot) else slot.data)  # without arrays
+                is_cheap = is_complete and size_bytes <= SLOT_BYTES_MAX and _is_data(value, True)
                 if entry.assigned or is_cheap or not taken.big:
                     entry.detector.add_snapshot(taken)
                     return

@@ -259,7 +259,7 @@ class ModuleApplier:
             self._fail(path, slot, str(error))
 
     def _is_held_back(self, path: SlotPath, slot: Slot) -> bool:
-        if slot.assigned or not any(path[-1] in peers for peers in self._held_back.values()):
+        if slot.assigned or not any(path[-1] in peers for held, peers in self._held_back.items() if held != path):
             return False
         ours = self._current(path)
         is_made_here = path not in self._assignments and ours is not self._original(path)
@@ -327,7 +327,7 @@ class ModuleApplier:
         reason = _missing_part(value)
         if reason and self._stays_imported(path, slot):
             self._fail(path, slot, reason)
-            if not in_place or self._current(path) is not ours:
+            if not in_place or self._current(path) is not ours or (_is_empty(ours) and path[-1] in slot.peers):
                 return
             owner = value_at(self._module, path[:-1]) if path[-1] == "__dict__" else ours
             value = _without_missing(ours, value, type(owner))
@@ -380,6 +380,8 @@ class ModuleApplier:
         owner = value_at(self._module, path[:-1])
         if path and path[-1] not in (IMPORTED, "__bases__") and issubclass(type(owner), type | types.ModuleType):
             return vars(owner).get(path[-1], ABSENT)
+        if path and type(getattr(type(owner), str(path[-1]), None)) is types.FunctionType:
+            return own_attributes(owner).get(str(path[-1]), ABSENT)
         return value_at(self._module, path)
 
     def _original(self, path: SlotPath) -> Any:
@@ -469,9 +471,9 @@ def _without_missing(ours: Any, theirs: Any, cls: type) -> Any:
     """Return the program's entries, except those with placeholders and those that may say that these exist.
 
     Args:
-        cls: for attributes, their object's class. Those that a method assigns together with a missing one stay too.
+        cls: for attributes, their object's class. Those that a method tests and assigns beside a missing one stay too.
     """
-    if type(ours) is not dict or type(theirs) is not dict or not ours:
+    if type(ours) is not dict or type(theirs) is not dict:
         if type(ours) is type(theirs) and is_plain_instance(ours):
             vars(ours).update(_without_missing(vars(ours), vars(theirs), cls))
         return ours
@@ -480,6 +482,6 @@ def _without_missing(ours: Any, theirs: Any, cls: type) -> Any:
     members = [member for base in cls.__mro__ for name, member in vars(base).items() if name != "__init__"]
     for method in [layer for member in members for _, layer in layers_of(member) if type(layer) is types.FunctionType]:
         code = analyze(method.__code__)
-        if missing & code.stored_attributes:
+        if missing & code.names:
             staying |= code.stored_attributes & code.tested
     return ours | {key: value for key, value in theirs.items() if key not in staying}

@@ -120,9 +120,17 @@ class OwnModule:
         return tuple(sorted(name for name in names if issubclass(type(vars(self.module).get(name)), dict | list | set)))
 
     def peers_of(self, path: SlotPath) -> tuple[str, ...]:
-        """Return the names that the functions which use an attribute may change."""
-        stored = {name for user in self.users_of(path[-1]) for name in user.stores | user.stored_attributes}
-        return tuple(sorted(stored.union(self.containers_beside(path)) - {path[-1]}))
+        """Return the names by which the module may tell whether it has made an attribute's value yet."""
+        peers = set(self.containers_beside(path)) - {path[-1]}
+        users = self.users_of(path[-1])
+        for user in users:
+            stored = user.stores | user.stored_attributes
+            if stored:
+                callers = [caller for own in list(_known.values()) for caller in own.users_of(user.code.co_name)]
+                if any(stored & one.tested for one in (user, *callers)):
+                    peers |= stored
+            peers |= user.tested & {path[-1]}
+        return tuple(sorted(peers))
 
     def is_flag_of_outside_work(self, path: SlotPath, value: Any) -> bool:
         """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""

@@ -228,7 +228,7 @@ class SetupDescriber:
         """Make a definition of each part of the set-up. An unchanged part keeps its own, so it is not sent again."""
         baseline = self._inherited or Baseline(set(), {}, {})
         steps = [step for step in self._steps if step[:3] not in baseline.steps]
-        states = {name: one.state for name, one in self._modules.items() if one.state is not baseline.states.get(name)}
+        states = {name: one.light for name, one in self._modules.items() if one.state is not baseline.states.get(name)}
         common = self._parts["states"][0]["states"] if self._parts else states
         changed = {name: state for name, state in states.items() if state is not common.get(name)}
         if len(changed) > CHANGED_MODULES_MAX or common.keys() - states.keys():
@@ -241,6 +241,9 @@ class SetupDescriber:
             "settings": {"steps": steps, "settings": self._settings, "pools": self.pools},
             **{f"state of {name}": {"states": {name: state}} for name, state in changed.items()},
         }
+        for name in states:
+            for path, slot in self._modules[name].large.items():
+                parts[f"{path} of {name}"] = {"slots": {(name, path): slot}}
         known, self._parts = self._parts, {}
         for title, part in parts.items():
             if title in known and known[title][0] == part:
