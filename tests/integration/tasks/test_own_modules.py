@@ -464,3 +464,13 @@ def test_a_library_object_follows_patches_of_its_method_and_of_its_class(tmp_pat
         same(shop.use)
     """
     check(tmp_path, module, text)
+
+
+def test_the_script_s_old_function_does_not_replace_the_module_s_new_one(tmp_path: Path) -> None:
+    text = """
+        global rate
+        rate = shop.rate
+        put("rate", lambda: 2)
+        same(shop.use); same(rate); same(shop.use)
+    """
+    check(tmp_path, "def rate(): return 1\ndef use(): return rate()", text)

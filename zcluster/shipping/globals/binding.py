@@ -206,9 +206,9 @@ class Binder:
         """
         if self._loading and self._loading[-1] is None:
             return value
-        if name in self._binding:
+        if name in self._binding:  # a function is named with the module of its globals, which may be another
             value = self._made.setdefault(name, value)
-        globals_of(name.module)[name.variable] = value
+            globals_of(name.module)[name.variable] = value
         if serial:
             self._functions[name] = _BuiltFunction(serial, value)
         return value
