@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -188,7 +188,7 @@ class Run:
         if not callable(function):
             raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
 
-    def sleep(self, name: str, seconds: Duration | datetime) -> Coroutine[Any, Any, None]:
+    def sleep(self, name: str, seconds: Duration | datetime) -> Awaitable[None]:
         """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
 
         A time in the past is over at once. In an `async def`, await the call; other branches go on meanwhile.
