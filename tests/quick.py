@@ -51,6 +51,7 @@ CHOSEN = {
     ],
     "faults.md": ["e2e/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
     "testing.md": ["e2e/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
+    "your-process.md": ["e2e/guest/test_changes.py::test_naming_an_error_changes_nothing_and_reads_no_other_sources"],
     "checking.md": ["e2e/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
     "simulator.md": ["sim/test_runs.py::test_report_is_independent_of_process_count"],
     "benchmarking.md": ["e2e/cli/test_commands.py::test_bench_kv_tasks_sweep_and_compare"],

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -269,8 +270,8 @@ def test_a_job_runner_in_a_script_has_hooks_and_overlap(client: Client, tmp_path
 
 
 def test_a_job_runner_of_the_first_release_gets_its_reports_from_new_workers(client: Client) -> None:
-    record = records.JobRecord(records.FORMAT, "fail", 1, 1, NO_ARGUMENTS, 0, started=time.time_ns() + 10**12)
-    claim = records.encode(record)  # it stays fresh, so the run does not look for it in the store
+    record = records.JobRecord(records.FORMAT, "fail", 1, 1, NO_ARGUMENTS, 0, started=time.time_ns())
+    claim = records.encode(record)
 
     @zcluster.job(name="fail")
     def fail() -> None:
@@ -279,7 +280,8 @@ def test_a_job_runner_of_the_first_release_gets_its_reports_from_new_workers(cli
     def run_job(store: bytes, directory: str) -> bytes:
         presence = Presence.open(directory)
         presence.set(runner_mark("old"))
-        return execute((fail, "default", "old", store, directory), "id", claim)
+        with mock.patch("zcluster.jobs.execute.FRESH_CLAIM", 10**12):  # so the run does not look for it in the store
+            return execute((fail, "default", "old", store, directory), "id", claim)
 
     outcome, _ = decode_report(client.submit(run_job, b"", client.spec.directory).result(WAIT_S))
     assert outcome.error == "ValueError: as before"
