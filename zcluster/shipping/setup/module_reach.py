@@ -89,7 +89,7 @@ class Reached:
         elif kind is types.BuiltinFunctionType:
             self.uses_libraries |= value.__module__ != "builtins"
         elif not is_mock(value):
-            self.uses_libraries = True
+            self.uses_libraries |= kind is not types.FunctionType or bool(value.__code__.co_names or value.__closure__)
             self._todo += _functions_held_by(value)
         if kind is not GlobalName and not is_mock(value):
             self._todo += [layer for _, layer in layers_of(value)]
