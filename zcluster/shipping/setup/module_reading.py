@@ -235,7 +235,11 @@ class ModuleDescription:
         paths = set(self._assigned or ())
         for owner, values in self.values.items():
             if names.issuperset(owner):
-                paths.update((*owner, name) for name in values.keys() & names if not callable(values[name]))
+                for name in (values.keys() & names) - _OF_INTERPRETER:
+                    value = values[name]
+                    is_data = self._setup or _is_data(value, False) or (self.own and name in self.own.rebound)
+                    if is_data and not issubclass(type(value), _CODE):
+                        paths.add((*owner, name))
         for path in paths:
             if path[:-1] in self.values:
                 name = str(path[-1])
@@ -650,7 +654,8 @@ class ModuleDescription:
         return slot
 
 
-_NOT_EXPORTED: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, enum.Enum)
+_CODE: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
+_NOT_EXPORTED: Final = (*_CODE, enum.Enum)
 
 
 @functools.lru_cache(maxsize=1024)
