@@ -13,6 +13,7 @@ import pytest
 
 from zcluster import platform
 from zcluster.tasks import protocol as p
+from zcluster.tasks.failures import failed_run
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.tasks.worker import runner
@@ -77,6 +78,18 @@ def test_runner_is_busy_until_it_has_ended_its_batch(played: PlayedRunner) -> No
     played.end(batch)
     assert played.worker.receive() == []
     assert not played.worker.busy
+
+
+def test_polled_result_does_not_overtake_the_report_of_its_failure(played: PlayedRunner) -> None:
+    played.give(1, 2)
+    played.progress.begin(played.read().number)
+    run = failed_run(CLIENT, 1, "ValueError()")
+    played.link.send(rp.FAILED + rp.encode(run))
+    played.progress.add(rp.encode(result(1)))
+    assert played.worker.poll_progress() == []
+    played.worker.receive()
+    assert played.worker.failed == [(task(1), run)]
+    assert [finished.task for finished in played.worker.poll_progress()] == [task(1)]
 
 
 def test_runner_is_not_busy_with_what_it_has_not_read(played: PlayedRunner) -> None:

@@ -351,10 +351,15 @@ class RunnerProcess:
             self.kill(self.ending)
 
     def poll_progress(self) -> list[Finished]:
-        """Return the tasks of the oldest open batch that have finished, without waiting for the batch to end."""
+        """Return the tasks of the oldest open batch that have finished, without waiting for the batch to end.
+
+        Nothing is returned while a message waits. It may report the failure of one of them, which needs the held task.
+        """
         finished: list[Finished] = []
         if self._open_batches:
-            self._match(finished, self._progress.read(next(iter(self._open_batches))), None)
+            results = self._progress.read(next(iter(self._open_batches)))
+            if self.exit_code is not None or not platform.readable(self._connection.fileno()):
+                self._match(finished, results, None)
         return finished
 
     def _match(self, finished: list[Finished], results: list[p.RunResult], buffers: rp.Buffers) -> None:
