@@ -7,7 +7,6 @@ reader that stalls holds one chunk here, and whatever its source has fetched ahe
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final
@@ -18,6 +17,7 @@ from starlette.requests import ClientDisconnect
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.exchange import EVENTS, Exchange
 from zcluster.gateway.problems import Problem, problem_of
+from zcluster.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
 """An idle source yields at this interval, so that proxies keep the connection and a dead reader is noticed."""
@@ -35,7 +35,7 @@ _HEADERS: Final = (
 
 def next_heartbeat() -> float:
     """Return the monotonic time of the next heartbeat. All idle sources share it, so the process wakes only once."""
-    return (time.monotonic() // HEARTBEAT_S + 1) * HEARTBEAT_S
+    return (monotonic() // HEARTBEAT_S + 1) * HEARTBEAT_S
 
 
 def event(data: Any, *, event_id: int | str | None = None, name: str | None = None) -> bytes:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import AsyncGenerator
 from typing import Annotated, Any, Final, Literal
 
@@ -25,6 +24,7 @@ from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.tokens import RESERVED, Rights
 from zcluster.gateway.transactions import Applied, Plan
 from zcluster.gateway.values import Input, value_fields
+from zcluster.platform.clock import monotonic
 
 PAGE_BYTES: Final = 1 << 20
 Limit = Annotated[int, Meta(ge=1, le=10_000)]
@@ -285,12 +285,12 @@ async def _changes(kv: AsyncKV, rights: Rights, prefix: str, since: int | None, 
         heartbeat_at = next_heartbeat()
         while True:
             if change is None:
-                change = await _next(changes, max(0, heartbeat_at - time.monotonic()))
+                change = await _next(changes, max(0, heartbeat_at - monotonic()))
             if change is not None:
                 following = await _next(changes, 0)
                 chunk += events.encode(change, following)
                 change = following
-            if change is None and not chunk and time.monotonic() >= heartbeat_at:
+            if change is None and not chunk and monotonic() >= heartbeat_at:
                 chunk += events.position(changes.revision)
             if len(chunk) >= CHUNK_BYTES or (chunk and change is None):
                 yield bytes(chunk)

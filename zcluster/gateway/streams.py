@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from datetime import datetime
@@ -23,6 +22,7 @@ from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
 from zcluster.gateway.transactions import Plan
 from zcluster.gateway.values import Input, value_fields
+from zcluster.platform.clock import monotonic
 from zcluster.streams.aio import AsyncStream
 from zcluster.streams.handle import WAIT_S
 from zcluster.streams.records import NO_STREAM, Page, Record
@@ -178,9 +178,9 @@ class _Notice:
     async def arrives_by(self, deadline: float) -> bool:
         """Wait for the notice. Return False once this monotonic time has passed."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(deadline - time.monotonic()):
+            async with asyncio.timeout(deadline - monotonic()):
                 await self.arrived.wait()
-        return time.monotonic() < deadline and self.arrived.is_set()
+        return monotonic() < deadline and self.arrived.is_set()
 
 
 def _notice_of_record(stream: AsyncStream, last: Page) -> _Notice:

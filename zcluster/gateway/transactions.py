@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import time
 from contextlib import AsyncExitStack, suppress
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -29,6 +28,7 @@ from zcluster.errors import Busy, Conflict, Error, InvalidInput, TooLarge
 from zcluster.gateway.operations import Condition, Forecast, Get, Operation, Result, keys_read, queue_all, streams_read
 from zcluster.gateway.problems import Problem, problem_of
 from zcluster.gateway.receipts import KEEP_S, ReceiptSlot
+from zcluster.platform.clock import monotonic
 
 PREDICTIONS_MAX: Final = 5
 
@@ -62,7 +62,7 @@ async def apply(client: AsyncClient, plan: Plan, slot: ReceiptSlot | None) -> Ap
     _check(client, plan)
     operations = plan.then + plan.otherwise
     names = sorted([("kv", key) for key in keys_read(operations)] + [("", name) for name in streams_read(operations)])
-    give_up = time.monotonic() + CALL_S
+    give_up = monotonic() + CALL_S
     async with AsyncExitStack() as turns:
         try:
             async with asyncio.timeout(CALL_S):
@@ -77,7 +77,7 @@ async def apply(client: AsyncClient, plan: Plan, slot: ReceiptSlot | None) -> Ap
                 return outcome
             if outcome is not None:
                 break
-            if attempt > PREDICTIONS_MAX and time.monotonic() > give_up:
+            if attempt > PREDICTIONS_MAX and monotonic() > give_up:
                 raise Busy("the compared keys change too often; nothing was changed")
     assert slot is not None and isinstance(outcome, Versioned)
     return await _replay(client, slot, outcome)
@@ -200,8 +200,8 @@ async def _record_refusal(slot: ReceiptSlot | None, error: Error) -> None:
 
 async def _replay(client: AsyncClient, slot: ReceiptSlot, receipt: Versioned) -> Applied:
     """Return the answer in a receipt. If it has none yet, the attempt that stored it gets some time to add one."""
-    give_up = time.monotonic() + CALL_S
-    while receipt.value is not None and time.monotonic() < give_up:
+    give_up = monotonic() + CALL_S
+    while receipt.value is not None and monotonic() < give_up:
         answer = slot.answer_in(receipt.value)
         if answer is not None:
             return _with_revisions(client, msgspec.convert(answer, Applied), receipt.revision)

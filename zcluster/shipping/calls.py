@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import os
 import pickle
-import time
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.payload import (
     ALONE,
     ATOMS,
@@ -159,7 +159,7 @@ def run_chunk(
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
-    began, atoms, forks = time.monotonic_ns(), _atoms, liveness.forks
+    began, atoms, forks = monotonic_ns(), _atoms, liveness.forks
     remaining = iter(items.items if isinstance(items, Singles) else items)
     while True:
         try:
@@ -171,7 +171,7 @@ def run_chunk(
             for arguments in remaining:
                 value = function(*arguments)
                 results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
-            return ChunkResult(time.monotonic_ns() - began, results, failures)
+            return ChunkResult(monotonic_ns() - began, results, failures)
         except Interrupted:
             raise
         except BaseException as error:

@@ -20,7 +20,6 @@ import multiprocessing.spawn
 import os
 import pickle
 import sys
-import time
 import traceback
 import types
 from collections.abc import Callable, Iterable
@@ -30,6 +29,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.platform.clock import monotonic
 from zcluster.release import keeping
 from zcluster.release.starting import installation_of
 from zcluster.shipping import calls, description
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 CHECK_MODULES_S: Final = 1.0
 _PROGRAM: Final = b"\x80"
 """The first byte of the program's own definition, which is a pickle. Other definitions begin with their kind."""
-_now: Final = time.monotonic
 _get_preparation_data: Final = multiprocessing.spawn.get_preparation_data
 
 
@@ -92,7 +91,7 @@ class Namespace:
         self._enter_program()
         self._setup = self._new_setup()
         self._files = own_modules.ImportedFiles()
-        self._files_checked = _now()
+        self._files_checked = monotonic()
         self._checks_files = not self._program.sends_code
 
     def _enter_program(self) -> None:
@@ -297,7 +296,7 @@ class Namespace:
     # -- modules that were edited on disk -----------------------------------------------------------------------------
     def _has_edited_modules(self) -> bool:
         """Return whether a user's module was edited since its import here. Checks at most once a second."""
-        now = _now()
+        now = monotonic()
         if now - self._files_checked < CHECK_MODULES_S:
             return False
         self._files_checked = now

@@ -22,7 +22,6 @@ import os
 import pickle
 import re
 import threading
-import time
 import types
 import weakref
 from collections import OrderedDict
@@ -36,6 +35,7 @@ import msgspec
 
 from zcluster.client.shield import lock_checks, reentered, run_users_code, shielded
 from zcluster.errors import Unpicklable
+from zcluster.platform.clock import monotonic
 from zcluster.shipping import calls, description, inputs, payload
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind, PreparedCall, ResolvedContext, pack
@@ -404,9 +404,9 @@ class Program:
     # -- checking for changes ------------------------------------------------------------------------------------------
     def _big_unchanged(self, big: list[Snapshot]) -> bool:
         """Compare big data, and tell the user once if that is slow."""
-        began = time.perf_counter()
+        began = monotonic()
         unchanged = all_unchanged(big)
-        if not self._warned and time.perf_counter() - began > SLOW_S:
+        if not self._warned and monotonic() - began > SLOW_S:
             self._warned = True
             slowest = max(big, key=_size)
             name = self._variables.names.get(id(slowest.value))

@@ -76,6 +76,22 @@ def test_a_lock_is_renewed_while_the_clock_jumps_and_the_files_are_faked(run_pro
     """)
 
 
+def test_a_task_times_out_in_a_runner_whose_clock_is_frozen(run_program):
+    run_program("""
+        import time, zcluster
+
+        def freeze():
+            import freezegun
+
+            freezegun.freeze_time("2024-03-01").start()
+
+        with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:
+            client.submit(freeze).result()
+            sleeping = client.options(timeout=0.1).submit(time.sleep, 30)
+            assert isinstance(sleeping.exception(), zcluster.TaskTimeout)
+    """)
+
+
 def test_an_event_loop_renews_leases_again_after_a_freeze(run_program):
     run_program(f"""
         {FAKES["freezegun"]}

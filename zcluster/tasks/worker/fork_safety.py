@@ -22,6 +22,7 @@ from contextlib import suppress
 from typing import Final
 
 from zcluster import platform
+from zcluster.platform.clock import monotonic
 
 FORK_AWARE_THREADS: Final = (
     "zcluster",
@@ -95,10 +96,10 @@ def _native_threads(earlier: Collection[int]) -> list[platform.Thread]:
 
 def _settled_native_threads(earlier: Collection[int]) -> list[platform.Thread]:
     """Like `_native_threads`, but wait until one of them sleeps: a thread is still listed just after its join."""
-    give_up_at = time.monotonic() + SETTLE_S
+    give_up_at = monotonic() + SETTLE_S
     while True:
         threads = _native_threads(earlier)
-        if not threads or any(thread.is_sleeping for thread in threads) or time.monotonic() >= give_up_at:
+        if not threads or any(thread.is_sleeping for thread in threads) or monotonic() >= give_up_at:
             return threads
         time.sleep(_POLL_S)
 

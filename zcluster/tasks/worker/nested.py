@@ -15,6 +15,7 @@ from typing import Final
 
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.calls import Outcome
 from zcluster.shipping.definitions import Kind, PreparedCall
 from zcluster.shipping.program import Program
@@ -87,7 +88,7 @@ def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanosecon
         for descriptor in runner.descriptors:
             watched.register(descriptor, select.POLLIN)
         readable = [descriptor for descriptor, _ in watched.poll(_POLL_MS)]
-        now = time.monotonic_ns()
+        now = monotonic_ns()
         for finished in runner.receive():
             outcome = Outcome(finished.result.status, finished.result.payload, finished.buffers)
             give_up_at = now + LEAVE_NS

@@ -21,13 +21,13 @@ import select
 import signal
 import socket
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from zcluster import platform
+from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.setup import log_channel
 from zcluster.tasks import interrupt
 from zcluster.tasks.direct import Answers
@@ -145,11 +145,11 @@ class Runner:
     def _on_prepare(self) -> None:
         """Stop the task's clock during imports and the initializer, for at most PREPARE_NS."""
         liveness.pool_task = None
-        self._record.set_began(time.monotonic_ns() + PREPARE_NS)
+        self._record.set_began(monotonic_ns() + PREPARE_NS)
 
     def _on_ready(self) -> None:
         """Start the task's clock again, so that its timeout counts from the end of the preparation."""
-        liveness.pool_task = began = time.monotonic_ns()
+        liveness.pool_task = began = monotonic_ns()
         self._record.set_began(began)
 
     def run(self, keep: bool = False) -> bool:
@@ -203,7 +203,7 @@ class Runner:
         If the client has asked for it, a small result also goes straight there; its status then has the ANSWERED bit.
         """
         client, number, flags = task.id.client, task.id.number, task.flags
-        namespace, began = self._namespace, time.monotonic_ns()
+        namespace, began = self._namespace, monotonic_ns()
         output_reads = self._progress.output_reads()
         self._record.set(client, number, flags, began)
         files = self._files.of(client, number) if flags & SHARED_FILES else None
@@ -213,7 +213,7 @@ class Runner:
         )
         del buffers
         _after_task()
-        duration_ns = time.monotonic_ns() - began
+        duration_ns = monotonic_ns() - began
         if status != RETURNED or namespace.chunk_failures:
             self._report_failure(task.id, status, payload)
         if flags & DIRECT and result_buffers is None and self._answers is not None:
@@ -228,12 +228,12 @@ class Runner:
 
     def _run_all(self, batch: Batch) -> None:
         """Run a batch of tasks without buffers. Their results are sent together, unless they are large."""
-        record, progress, namespace, now_ns = self._record, self._progress, self._namespace, time.monotonic_ns
+        record, progress, namespace = self._record, self._progress, self._namespace
         progress.begin(batch.number)
         results: list[bytes] = []
         for task in batch.tasks:
             client, number, flags = task.id.client, task.id.number, task.flags
-            began = now_ns()
+            began = monotonic_ns()
             record.set(client, number, flags, began)
             if progress.withdrawn() == batch.number:
                 break
@@ -245,7 +245,7 @@ class Runner:
             _after_task()
             if status != RETURNED or namespace.chunk_failures:
                 self._report_failure(task.id, status, payload)
-            result = encode(RunResult(task.id, status, payload, now_ns() - began, len(result_buffers or ())))
+            result = encode(RunResult(task.id, status, payload, monotonic_ns() - began, len(result_buffers or ())))
             if result_buffers is None and progress.add(result):
                 results.append(result)
             else:

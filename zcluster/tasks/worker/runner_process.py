@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import time
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
@@ -22,6 +21,7 @@ from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.platform import peers
+from zcluster.platform.clock import monotonic_ns
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import FailedRun
@@ -423,7 +423,7 @@ class RunnerProcess:
         """End the current run, with a grace period for its `finally` blocks. Call `kill_if_due` at `kill_at`."""
         self.ending = ending
         if self.pid and self.exit_code is None:
-            self.kill_at = time.monotonic_ns() + interrupt.GRACE_NS
+            self.kill_at = monotonic_ns() + interrupt.GRACE_NS
             with suppress(ProcessLookupError):
                 os.kill(self.pid, interrupt.SIGNAL)
 

@@ -47,6 +47,7 @@ import msgspec
 from zcluster import platform
 from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.platform import peers
+from zcluster.platform.clock import monotonic
 from zcluster.release.starting import same_release
 from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import fork_safety, runner_start
@@ -194,12 +195,12 @@ class Zygote:
 
     def run(self) -> None:
         """Serve requests until no worker is connected, or there has been no template for IDLE_S."""
-        idle_since = time.monotonic()
+        idle_since = monotonic()
         while True:
             if self._templates:
-                idle_since = time.monotonic()
-            left_s = idle_since + IDLE_S - time.monotonic() if not self._templates else IDLE_S
-            if not self._reactor.wait(left_s) and not self._templates and time.monotonic() >= idle_since + IDLE_S:
+                idle_since = monotonic()
+            left_s = idle_since + IDLE_S - monotonic() if not self._templates else IDLE_S
+            if not self._reactor.wait(left_s) and not self._templates and monotonic() >= idle_since + IDLE_S:
                 return
             if not self._workers and not self._reactor.wait(0):
                 return
@@ -571,8 +572,8 @@ def own(spec: ClusterSpec) -> Iterator[socket.socket]:
 
 def _lock(descriptor: int) -> bool:
     """Try to lock a file for LOCK_S. A holder that takes longer is stopped, and a second zygote does no harm."""
-    give_up_at = time.monotonic() + LOCK_S
-    while time.monotonic() < give_up_at:
+    give_up_at = monotonic() + LOCK_S
+    while monotonic() < give_up_at:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return True
