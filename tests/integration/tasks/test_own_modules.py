@@ -474,3 +474,95 @@ def test_the_script_s_old_function_does_not_replace_the_module_s_new_one(tmp_pat
         same(shop.use); same(rate); same(shop.use)
     """
     check(tmp_path, "def rate(): return 1\ndef use(): return rate()", text)
+
+
+HASHING = """
+    table, index, memo, options = None, {}, {}, {"rate": 1}
+    def bucket(word): return hash(word) % 1000003
+    def rebound():
+        global table
+        if table is None: table = {hash(word) for word in "ab"}
+        return hash("a") in table
+    def filled():
+        if not index:
+            key = bucket("a")
+            index[key] = True
+        return bucket("a") in index
+    def use(): return rebound(), filled()
+    numbers = {hash((1, 2))}
+    def harmless(id=2):
+        seen = {hash("a")}
+        memo[id] = options["rate"]
+        return len(seen), memo, numbers
+"""
+
+
+def test_a_table_of_hashes_from_between_two_submits_stays_the_runner_s_own(tmp_path: Path) -> None:
+    text = """
+        warnings.simplefilter("ignore")
+        same(shop.use); same(shop.use)
+        late = Runner(); late.program = runner.program
+        assert late.run(shop.use) == (True, True)
+        late.close()
+    """
+    check(tmp_path, HASHING, text)
+
+
+@pytest.mark.parametrize(("function", "name"), [("rebound", "table"), ("filled", "index"), ("Tool.use", "Tool.done")])
+def test_a_copy_that_may_not_work_in_the_runner_is_reported(
+    tmp_path: Path, function: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "random")
+    module = """
+    import atexit
+    class Tool:
+        done = False
+        @classmethod
+        def use(cls):
+            if not cls.done: atexit.register(int); cls.done = True
+    """
+    text = f"""
+        shop.{function}(); shop.options["rate"] = 2; shop.harmless(3)
+        same(shop.harmless)
+        try: run(shop.{function})
+        except RuntimeWarning as warning: assert "shop.{name}" in str(warning), warning
+        else: raise AssertionError
+    """
+    check(tmp_path, HASHING + module, text)
+
+
+def test_an_array_and_its_view_are_both_made_in_the_runner(tmp_path: Path) -> None:
+    module = """
+        import numpy
+        grid = inner = None
+        def use():
+            global grid, inner
+            if grid is None: grid = numpy.zeros(4); inner = grid[1:-1]
+            grid[:] = 0; inner[:] = 1
+            return grid.sum()
+    """
+    check(tmp_path, module, "shop.use(); same(shop.use)")
+
+
+def test_a_global_that_only_a_query_names_is_current(tmp_path: Path) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/frame.py").write_text(
+        "import sys\ndef query(s): return sys._getframe(1).f_globals[s[5:]]"
+    )
+    module = """
+        import sys; sys.path.append("site-packages")
+        import frame
+        LIMIT = 1
+        def use(): return frame.query("a > @LIMIT")
+    """
+    check(tmp_path, module, 'same(shop.use); put("limit".upper(), 2); same(shop.use)')
+
+
+def test_classes_that_the_import_makes_without_a_name_exist_once(tmp_path: Path) -> None:
+    module = """
+        class Base: pass
+        kinds = {name: type(name, (Base,), {}) for name in "AB"}
+        def add(name): kinds[name] = type(name, (Base,), {})
+        def use(): return [kind.__name__ for kind in Base.__subclasses__()], Base.__subclasses__() == [*kinds.values()]
+    """
+    check(tmp_path, module, 'same(shop.use); shop.add("C"); same(shop.use)')

@@ -6,6 +6,7 @@ script, the other settings, and the changes to modules.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import pickle
@@ -16,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.shipping.definitions import UnpackedDefinition
-from zcluster.shipping.pickling import rebuild
+from zcluster.shipping.pickling import classes, rebuild
 from zcluster.shipping.pickling.placeholders import warn
 from zcluster.shipping.setup import own_modules, replay, settings
 from zcluster.shipping.setup.module_state import ModuleApplier, ModuleState
@@ -209,6 +210,7 @@ class SetupApplier:
         if not self._pending or self._busy or self._replaying or self._importer.depth or self._is_binding():
             return
         self._busy = True
+        class_count = len(classes.received)
         try:
             while self._pending:
                 name = next(iter(self._pending))
@@ -217,3 +219,5 @@ class SetupApplier:
                 del self._pending[name]
         finally:
             self._busy = False
+        if len(classes.received) > class_count:
+            gc.collect()  # the copy of a class that the import has also made here would stay in `__subclasses__()`

@@ -9,6 +9,7 @@ module whose attributes the code looks up by computed names.
 
 from __future__ import annotations
 
+import re
 import sys
 import types
 from collections.abc import Callable, Iterable, Mapping
@@ -98,6 +99,8 @@ class Reached:
         namespace = function.__globals__
         module = str(namespace.get("__name__"))
         names = names_in(function.__code__)
+        if "query" in names or "eval" in names:
+            names.update(re.findall(r"@(\w+)", " ".join(names)))  # as pandas names variables
         self._names |= names
         self.uses_names |= bool(function.__code__.co_names)
         computes_modules = not _COMPUTES_MODULES.isdisjoint(names) or {"sys", "modules"} <= names

@@ -56,6 +56,7 @@ from zcluster.shipping.setup.module_state import (
     Slot,
     SlotPath,
     is_defined_by_script,
+    is_empty,
     layers_of,
     length_of,
     mark_of,
@@ -149,6 +150,7 @@ class ModuleDescription:
         self._known: dict[SlotPath, Entry] = {}  # during a reading, the entries of the one before
         self._displaced: dict[SlotPath, type] = {}
         self._reached: set[SlotPath] = set()
+        self._seen_empty: set[SlotPath] = set()  # the reached attributes that were empty at some submit
         self._state: ModuleState | None = None
 
     @property
@@ -350,14 +352,33 @@ class ModuleDescription:
         own = self.own
         if own is None or path[:-1] not in self.owners:
             self._add_assigned(entry)
-        elif not entry.assigned and own.is_flag_of_outside_work(path, value):
+        elif not entry.assigned and len(path) == 1 and own.is_flag_of_outside_work(path, value):
             if value and not self._setup:  # a runner must do the work itself
                 missing = plain_pickle(Unavailable("work outside the module"))
                 entry.slots[path] = Slot(Action.REBIND, missing, False, lazy=True, peers=own.containers_beside(path))
         elif self._is_sent(path, value):
             entry.proven = own.has_changed(path, value) or path[0] not in own.defined or path[0] in own.rebound
             self._add(entry, path, value)
+            if entry.reached and not entry.assigned and self._variables.inheritance is None:
+                self._add_doubt(entry, own)
         return entry
+
+    def _add_doubt(self, entry: Entry, own: OwnModule) -> None:
+        """Mark data that may be valid only in this process. Withhold it if earlier tasks could make their own."""
+        path, value = entry.path, entry.value
+        if is_empty(value):
+            self._seen_empty.add(path)
+            return
+        if own.is_flag_of_outside_work(path, value):
+            doubt = "the flag is copied, so the runner skips the calls that it guards"
+        elif type(value) not in PLAIN and not callable(value) and path[-1] in own.hashed:
+            doubt = "it is computed from hash() or id(), which differ between processes"
+            peers = own.peers_of(path)
+            if path in self._seen_empty and peers and own.writers_of(path[-1]) & self._reached:
+                entry.slots = {path: Slot(Action.KEEP, b"", False, serial=entry.serial, lazy=True, peers=peers)}
+        else:
+            return
+        entry.slots = {inner: slot._replace(doubt=doubt) for inner, slot in entry.slots.items()}
 
     def _add_assigned(self, entry: Entry) -> None:
         """Describe an attribute of a library, or of a library's object."""

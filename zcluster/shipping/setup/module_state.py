@@ -79,6 +79,7 @@ class Slot(NamedTuple):
         peers: the names that then stay empty or false with it, such as `ready` beside `connection`.
         reached: a submitted function uses it.
         merges: a task's changes of the object survive the program's. That would spoil a module's own bookkeeping.
+        doubt: why a copy may not work. A runner warns with this, unless its own value is the same.
     """
 
     action: Action
@@ -91,6 +92,7 @@ class Slot(NamedTuple):
     peers: tuple[str, ...] = ()
     reached: bool = False
     merges: bool = True
+    doubt: str = ""
 
     def is_same_object(self, other: Slot | None) -> bool:
         return other is not None and (other.address, other.serial) == (self.address, self.serial)
@@ -201,6 +203,8 @@ class ModuleApplier:
         self._assignments: dict[SlotPath, _Assignment] = {}
         self._imported: dict[SlotPath, dict[str, Any]] = {}  # the attributes of the module and its classes, at first
         self._lists: dict[SlotPath, list[Any]] = {}  # those that were refilled
+        self._taken: set[SlotPath] = set()  # those whose data has differed from the program's
+        self._warned: set[SlotPath] = set()
         self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
 
     def assign_constants(self, state: ModuleState) -> None:
@@ -236,7 +240,9 @@ class ModuleApplier:
 
     def finish(self) -> None:
         """Apply the slots that have changed, first those that may hold others back."""
-        for path in sorted(self._due, key=lambda path: not self._due[path].peers):
+        with_peers = {path: slot for path, slot in self._due.items() if slot.peers}
+        incomplete = [path for path, slot in with_peers.items() if not slot.data or b"Unavailable" in slot.data]
+        for path in [*incomplete, *with_peers, *self._due]:
             self.need(path)
 
     def need(self, path: SlotPath, with_content: bool = True) -> None:
@@ -257,13 +263,16 @@ class ModuleApplier:
             self._apply(path, slot, previous)
         except Exception as error:
             self._fail(path, slot, str(error))
+        if slot.doubt and path not in self._warned and (path in self._taken or path in self._held_back):
+            self._warned.add(path)
+            warn(f"the work behind {'.'.join(map(str, (self._name, *path)))}", slot.doubt, is_certain=False)
 
     def _is_held_back(self, path: SlotPath, slot: Slot) -> bool:
         if slot.assigned or not any(path[-1] in peers for held, peers in self._held_back.items() if held != path):
             return False
         ours = self._current(path)
         is_made_here = path not in self._assignments and ours is not self._original(path)
-        return _is_empty(ours) or type(ours) is list or is_made_here
+        return is_empty(ours) or type(ours) is list or is_made_here
 
     def _apply(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
         """Apply one slot. Raise if the program's value is not available."""
@@ -285,7 +294,7 @@ class ModuleApplier:
     def _keep(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
         """Use the imported object, or one that it wraps, if that has the slot's mark. Otherwise use the program's."""
         ours = self._current(path)
-        if slot.is_same_object(previous) and not is_unavailable(ours) and not _is_empty(ours):
+        if slot.is_same_object(previous) and not is_unavailable(ours) and not is_empty(ours):
             return
         for inner, layer in layers_of(self._original(path)):
             if mark_of(layer) == slot.mark and self._claim(layer, slot):
@@ -324,10 +333,11 @@ class ModuleApplier:
     def _take(self, path: SlotPath, slot: Slot, value: Any, in_place: bool = False) -> None:
         """Assign the program's value, or refill the object here with it."""
         ours = self._current(path)
+        self._taken.add(path)
         reason = _missing_part(value)
         if reason and self._stays_imported(path, slot):
             self._fail(path, slot, reason)
-            if not in_place or self._current(path) is not ours or (_is_empty(ours) and path[-1] in slot.peers):
+            if not in_place or self._current(path) is not ours or (is_empty(ours) and path[-1] in slot.peers):
                 return
             owner = value_at(self._module, path[:-1]) if path[-1] == "__dict__" else ours
             value = _without_missing(ours, value, type(owner))
@@ -346,7 +356,7 @@ class ModuleApplier:
             return True
         if path[-1] == "__dict__":
             return path[:-1] not in self._assignments
-        return self._has_mark(path, slot) or (not slot.data and _is_empty(self._original(path)))
+        return self._has_mark(path, slot) or (not slot.data and is_empty(self._original(path)))
 
     def _fail(self, path: SlotPath, slot: Slot, reason: str) -> None:
         """Leave a value as imported, with its peers, or else put a placeholder there."""
@@ -443,7 +453,7 @@ def _put(owner: Any, name: str | int, value: Any) -> None:
         setattr(owner, name, value)
 
 
-def _is_empty(value: Any) -> bool:
+def is_empty(value: Any) -> bool:
     return value is ABSENT or ((type(value) in PLAIN or issubclass(type(value), dict | list | set)) and not value)
 
 
@@ -478,7 +488,7 @@ def _without_missing(ours: Any, theirs: Any, cls: type) -> Any:
             vars(ours).update(_without_missing(vars(ours), vars(theirs), cls))
         return ours
     missing = {key for key, value in theirs.items() if _missing_part(value)}
-    staying = missing | {key for key in theirs if _is_empty(ours.get(key, theirs[key] is not True))}
+    staying = missing | {key for key in theirs if is_empty(ours.get(key, theirs[key] is not True))}
     members = [member for base in cls.__mro__ for name, member in vars(base).items() if name != "__init__"]
     for method in [layer for member in members for _, layer in layers_of(member) if type(layer) is types.FunctionType]:
         code = analyze(method.__code__)

@@ -29,6 +29,7 @@ from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
 from zcluster.shipping.pickling.value_types import is_frozen, own_attributes
 from zcluster.shipping.script import is_installed, is_own_file
 from zcluster.shipping.setup.module_state import SlotPath, layers_of, mark_of
+from zcluster.shipping.setup.writes import computed_from
 
 PACKAGE_MODULES_MAX: Final = 300
 """A package with compiled extensions and more loaded modules is a library, even if it is installed as editable."""
@@ -113,10 +114,17 @@ class OwnModule:
         functions = [code for code in self._functions if name in code.co_names]
         return [analyze(code) for code in functions if code.co_flags & inspect.CO_NEWLOCALS]
 
+    def writers_of(self, name: object) -> set[SlotPath]:
+        """Return the paths of the module's functions that may assign or fill an attribute."""
+        return {
+            tuple(user.code.co_qualname.split("."))
+            for user in self.users_of(name)
+            if name in user.stores | user.stored_attributes or _fills_containers(user)
+        }
+
     def containers_beside(self, path: SlotPath) -> tuple[str, ...]:
         """Return the global containers that the functions which use an attribute may fill."""
-        fillers = [user for user in self.users_of(path[-1]) if user.names & _FILLS or uses(user.code, "STORE_SUBSCR")]
-        names = {name for user in fillers for name in user.loads}
+        names = {name for user in filter(_fills_containers, self.users_of(path[-1])) for name in user.loads}
         return tuple(sorted(name for name in names if issubclass(type(vars(self.module).get(name)), dict | list | set)))
 
     def peers_of(self, path: SlotPath) -> tuple[str, ...]:
@@ -133,12 +141,14 @@ class OwnModule:
         return tuple(sorted(peers))
 
     def is_flag_of_outside_work(self, path: SlotPath, value: Any) -> bool:
-        """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""
-        if type(value) is not bool or len(path) > 1 or path[0] not in self.rebound:
+        """Return whether an attribute is like `done` in `if not done: library.prepare(); done = True`."""
+        if type(value) is not bool:
             return False
-        for user in self.users_of(path[0]):
-            if path[0] in user.stores and path[0] in user.tested:
-                called = map(vars(self.module).get, user.loads)
+        name = path[-1]
+        for user in self.users_of(name):
+            is_stored = name in user.stores if len(path) == 1 else user.stores | user.stored_attributes == {name}
+            if is_stored and name in user.tested:
+                called = map(vars(self.module).get, user.loads.difference(path))
                 if user.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
                     return True
         return False
@@ -209,6 +219,18 @@ class OwnModule:
                 if used & (_PER_PROCESS | names):
                     names.add(name)
         return names
+
+    @functools.cached_property
+    def hashed(self) -> set[str]:
+        """The globals and attributes that the module computes from `hash` or `id`, which differ between processes."""
+        sources = {"hash", "id"} - vars(self.module).keys()
+        users = [code for code in (self.code, *self._functions) if not sources.isdisjoint(code.co_names)]
+        is_used = any(sources & analyze(code).loads for code in users if code.co_name != "__hash__")
+        return computed_from(sources, self.tree.body) if is_used else set()
+
+
+def _fills_containers(function: CodeInfo) -> bool:
+    return not _FILLS.isdisjoint(function.names) or uses(function.code, "STORE_SUBSCR")
 
 
 def _is_empty_or_literal(value: ast.expr) -> bool:

@@ -122,6 +122,43 @@ def filled_names(statement: ast.stmt) -> Iterator[str]:
             yield from _names_in(changed)[:1]
 
 
+def computed_from(sources: set[str], body: list[ast.stmt]) -> set[str]:
+    """Return the names to which these statements may pass a result of the functions `sources`.
+
+    These are variables, attributes, the functions that return such a result, and the classes whose instances hold one.
+    """
+    found: set[str] = set()
+    while True:
+        receivers = {name for node in unguarded(body) for name in _receivers(node, (sources | found) - {"self"})}
+        if receivers <= found:
+            return found
+        found |= receivers
+
+
+def _receivers(node: ast.AST, sources: set[str]) -> Iterator[str]:
+    """Yield the names to which one node passes a value of `sources`. "return" stands for a function's result."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        nodes = list(unguarded(node.body))
+        hidden = set()
+        if not isinstance(node, ast.ClassDef):
+            hidden = {*bound_names(node.body), *(one.arg for one in ast.walk(node.args) if isinstance(one, ast.arg))}
+            hidden -= {"self", *(name for one in nodes if isinstance(one, ast.Global) for name in one.names)}
+        inside = computed_from(sources - hidden, node.body)
+        yield from inside - hidden - {"return"}
+        if ("self" if isinstance(node, ast.ClassDef) else "return") in inside:
+            yield node.name
+    elif isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr | ast.Return):
+        used = {one.id for one in ast.walk(node) if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Load)}
+        if used.isdisjoint(sources):
+            return
+        if isinstance(node, ast.Return):
+            yield "return"
+        for part in ast.walk(node):
+            yield from assigned_by(part)
+            for changed in () if isinstance(part, ast.Expr) else _changed_by(part, ()):
+                yield from _names_in(changed)
+
+
 def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
     """Return the expressions whose objects this node may change. A call that has no result is there to change one."""
     match node:
