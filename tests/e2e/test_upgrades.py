@@ -75,6 +75,9 @@ def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_t
 
         installation.install_current()
         assert installation.python("-c", REFUSED).split() == ["True", "True"]
+        with pytest.raises(AssertionError, match="shop was not restarted"):
+            installation.command("restart", "jobs")
+        assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS_VERSION
         installation.command("restart", "n1,router")  # as if the next command had been interrupted
         installation.command("restart")
         check_shop(client, 3, zcluster.__version__)

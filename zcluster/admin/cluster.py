@@ -24,7 +24,7 @@ from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
-from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
+from zcluster.errors import Conflict, InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import Status
@@ -320,9 +320,11 @@ class Cluster(Access):
             Timeout: If a node does not come back; the remaining nodes are left running.
             Degraded: Another process, or a deployed module, cannot start; the remaining ones are left running.
             InvalidInput: A module's directory, Python or environment file is unusable, so it is left running.
+            Conflict: The router would refuse a job runner of this release. Nothing was restarted.
         """
         names = []
         selected = sorted(resolve(self, selector, to_start=True), key=deployments.is_job_runner)  # they need the nodes
+        self._check_router_admits(selected)
         changes_protocol = selector == "all" and self._has_other_task_protocol()
         self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
         is_upgrade = self.control.take_over_from_older_release(SCALES_WORKERS)
@@ -352,6 +354,17 @@ class Cluster(Access):
             if self._is_outdated(deployments.GATEWAY):
                 self.restart(deployments.GATEWAY, timeout=timeout, progress=progress)
         return names
+
+    def _check_router_admits(self, selected: list[str]) -> None:
+        """Raise Conflict if a restart of these processes would leave a job runner with a router of another protocol."""
+        if "router" in selected:
+            return
+        for deployment in deployments.read_valid(self.directory):
+            if deployment.name in selected and not deployment.python and self._has_other_task_protocol():
+                raise Conflict(
+                    f"{deployment.module} was not restarted: the cluster runs another version of zcluster, which "
+                    f"could not run its jobs; restart the nodes first: {config.command(self.directory)} restart"
+                )
 
     def _is_retiring(self, name: str) -> bool:
         """Whether this is a job runner that has been replaced or undeployed, and only finishes its jobs."""
