@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import datetime, time
 from decimal import Decimal
@@ -32,6 +33,8 @@ def difference(value: Any, copy: Any, advice: str) -> str:
         if kind is int and type(copy) is float and value == copy:
             return ""
         return f"a {kind.__name__} becomes a {type(copy).__name__}. {advice}"
+    if kind is defaultdict and value.default_factory is not None and copy.default_factory is None:
+        return "a defaultdict loses its default factory. Use a dict"
     own, copied = (None, None) if kind in ATOMS else (parts(value), parts(copy))
     if own is None or copied is None:
         if _is_same(value, copy):

@@ -10,11 +10,15 @@ unset fields, and the notes of a datetime are the name of its zone. Values witho
 
 from __future__ import annotations
 
+import sys
+import typing
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, tzinfo
 from functools import partial
 from pathlib import PurePath
+from types import GenericAlias
 from typing import Any, Final
 
 import msgspec
@@ -27,6 +31,7 @@ _MARK_BYTES: Final = MARK.encode()
 _ROOT: Final = "\0root"
 _ZONED: Final = 1
 _BINARY: Final = (bytes, bytearray, memoryview)
+_NUMPY_KINDS: Final[dict[str, type]] = {"b": bool, "i": int, "u": int, "f": float}
 
 Notes = dict[int, Any]
 """The `id` of a model's decoded form -> its notes."""
@@ -54,7 +59,15 @@ def pack(value: object) -> bytes:
 
 
 def _to_plain(value: Any) -> object:
-    """Convert a value that msgspec cannot encode: a path, a `_Zoned` or a pydantic model. Others raise TypeError."""
+    """Convert a value that msgspec cannot encode, or raise TypeError."""
+    if isinstance(value, str):  # a subclass, such as a rendered template, whose `__str__` may return itself
+        return str.__str__(value)
+    for number_type in (int, float):
+        if isinstance(value, number_type):
+            return number_type(value)
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in _NUMPY_KINDS:
+        return _NUMPY_KINDS[value.dtype.kind](value)
     if isinstance(value, PurePath):
         return str(value)
     if isinstance(value, _Zoned):
@@ -131,9 +144,13 @@ def unpacker(annotation: Any) -> Callable[[Any], Any]:
             return decode(data)
         notes: Notes = {}
         plain = _without_notes(_decode_zones(data), notes)
-        return msgspec.convert(plain, annotation, dec_hook=partial(_from_plain, notes), builtin_types=_BINARY)
+        return _convert(plain, annotation, notes)
 
     return unpack
+
+
+def _convert(plain: Any, annotation: Any, notes: Notes) -> Any:
+    return msgspec.convert(plain, annotation, dec_hook=partial(_from_plain, notes), builtin_types=_BINARY)
 
 
 def _from_extension(code: int, data: memoryview) -> object:
@@ -173,7 +190,13 @@ def _without_notes(value: Any, notes: Notes) -> Any:
 
 
 def _from_plain(notes: Notes, kind: Any, value: Any) -> object:
-    """Convert a decoded value to a type that msgspec does not know: a pydantic model, with its notes, or a path."""
+    """Convert a decoded value to a type that msgspec does not know: a kind of dict, a pydantic model or a path."""
+    origin = typing.get_origin(kind) or kind
+    if origin in (Counter, OrderedDict, defaultdict):
+        key_type, item_type, *_ = (*typing.get_args(kind), Any, Any)
+        mapping = origin()
+        mapping.update(_convert(value, GenericAlias(dict, (key_type, item_type)), notes))
+        return mapping
     if hasattr(kind, "model_validate"):  # not strictly, because the JSON form has strings for dates and the like
         return apply_notes(kind.model_validate(value, strict=False), notes.get(id(value)))
     if isinstance(kind, type) and issubclass(kind, PurePath):
