@@ -120,9 +120,14 @@ class _CachedCall(msgspec.Struct, frozen=True):
 
 
 class Compared:
-    """The code in a map's arguments so far. Its later chunks then see the modules as the first one did."""
+    """The code in a map's arguments so far. Its later chunks then see the modules as the first one did.
 
-    def __init__(self) -> None:
+    Args:
+        with_settings: `detector` also compares the settings that this code may use.
+    """
+
+    def __init__(self, with_settings: bool = False) -> None:
+        self.with_settings = with_settings
         self.code: set[object] = set()
         self.context: ResolvedContext | None = None
         self.detector: ChangeDetector | None = None
@@ -193,7 +198,7 @@ class Program:
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._cached: dict[int, _CachedCall] = {}
-        self._cached_arguments: dict[object, ChangeDetector] = {}  # by the context and the names in their pickle
+        self._cached_arguments: dict[object, ChangeDetector] = {}  # by the call and the names in their pickle
         self._selector = Selector(self._variables, self._setup, on_replaced=self._cached.clear)
         self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
@@ -642,21 +647,30 @@ class Program:
     def _widen_quickly(self, prepared: PreparedCall, data: bytes) -> PreparedCall:
         """Do `_widen` for a standard pickle, unless earlier arguments of the same classes reach nothing new."""
         names = _NAME.findall(data) if len(data) <= payload.SHORT_MAX else []
-        key = (prepared.context.wire.key, *names) if names and len(names) == data.count(_NAMED) else None
+        if not names or len(names) != data.count(_NAMED):
+            return self._widen(prepared, data, References(), False, Compared())
+        key = (prepared.function.key, prepared.context.wire.key, *names)
         detector = self._cached_arguments.get(key)
         if detector is not None and detector.all_unchanged():
             return prepared
-        compared = Compared()
         with _lock:
+            compared = Compared(with_settings=not self._compares_settings(prepared))
             widened = self._widen(prepared, data, References(), False, compared)
-            if key is not None and widened.context is prepared.context:
-                if len(self._cached_arguments) >= TARGETS_MAX:
-                    self._cached_arguments.clear()
-                detector = self._cached_arguments[key] = ChangeDetector()
-                detector.add_part(Probe.unchanged, self._setup.probe, True)
+            if widened.context is prepared.context:
+                detector = ChangeDetector()
                 if compared.detector is not None:
                     detector.add(compared.detector)
+                if compared.with_settings and self._setup.names_library(data):
+                    detector.add_part(Probe.unchanged, self._setup.probe, True)
+                if len(self._cached_arguments) >= TARGETS_MAX:
+                    self._cached_arguments.clear()
+                self._cached_arguments[key] = detector
         return widened
+
+    def _compares_settings(self, prepared: PreparedCall) -> bool:
+        """Return whether `prepare` compares all settings for this call, so that its arguments need not."""
+        detectors = [cached.detector for cached in list(self._cached.values()) if cached.prepared is prepared]
+        return any(detector and detector.has_part_of(self._setup.probe) for detector in detectors)
 
     @shielded
     def _widen(
@@ -694,7 +708,7 @@ class Program:
         if has_inputs:
             self._setup.follow_all()
         if keys:
-            compared.detector = self._follow(code, reads, Reach.CODE, references.handles, with_settings=False)
+            compared.detector = self._follow(code, reads, Reach.CODE, references.handles, compared.with_settings)
         return True
 
     def _named_in(self, data: bytes) -> list[GlobalName]:

@@ -544,6 +544,32 @@ def test_an_array_and_its_view_are_both_made_in_the_runner(tmp_path: Path) -> No
     check(tmp_path, module, "shop.use(); same(shop.use)")
 
 
+def test_settings_are_current_by_whichever_way_a_call_meets_their_library(tmp_path: Path) -> None:
+    module = """
+        import decimal
+        ONES = [decimal.Decimal(1)]
+        def third(number): return str(number / 3)
+        def of_table(): return third(ONES[0])
+        def evaluated(): return third(eval("__import__('decimal').Decimal(1)"))
+        class Maker:
+            def __truediv__(self, by): return decimal.Decimal(1) / by
+        class Holder:
+            def __init__(self, number): self.number = number
+            def __truediv__(self, by): return self.number / by
+    """
+    text = """
+        import decimal
+        global one
+        one = decimal.Decimal(1)
+        calls = [(shop.third, number) for number in (shop.Holder(1), one, shop.Maker(), shop.Holder(one))]
+        for call in [(lambda: str(one / 3),), (shop.of_table,), (shop.evaluated,), *calls]:
+            for digits in (3, 3, 3, 5):
+                decimal.getcontext().prec = digits
+                same(*call)
+    """
+    check(tmp_path, module, text)
+
+
 def test_a_global_that_only_a_query_names_is_current(tmp_path: Path) -> None:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/frame.py").write_text(

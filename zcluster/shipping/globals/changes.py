@@ -314,6 +314,9 @@ class ChangeDetector:
         self._holders.append(holder)
         self._values.append(value)
 
+    def has_part_of(self, holder: Any) -> bool:
+        return any(one is holder for one in self._holders)
+
     def unchanged(self) -> bool:
         """Return whether nothing has changed, apart from big data: see `big_unchanged`."""
         try:

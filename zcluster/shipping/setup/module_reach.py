@@ -17,12 +17,13 @@ from typing import Any, Final
 
 from zcluster.shipping.definitions import GlobalName
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
+from zcluster.shipping.pickling import cloudpickle_internals, rebuild
 from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, original_name
 from zcluster.shipping.pickling.rebuild import cell_content
-from zcluster.shipping.pickling.value_types import own_attributes
+from zcluster.shipping.pickling.value_types import PLAIN, own_attributes
 from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
 from zcluster.shipping.setup.own_modules import is_own_function
@@ -44,7 +45,7 @@ class Reached:
         detector: for a change of any of it.
         modules: the own modules that it is in.
         uses_libraries: their settings may matter.
-        uses_names: the code may call something, so the interpreter's settings may matter.
+        uses_names: the code may call or format something, so the interpreter's settings may matter.
         any_module: the code imports by computed names.
         patches: the reached attributes of libraries that hold a mock, a fake or a function of the program.
     """
@@ -79,7 +80,10 @@ class Reached:
             return
         self._seen[id(value)] = value
         kind = type(value)
+        if kind is types.FunctionType and _only_loads_pickles(value):
+            return
         if kind is GlobalName:
+            self.uses_libraries |= self._describe(value.module) is None
             self._ask(value.module, {value.variable})
         elif issubclass(kind, types.ModuleType):
             self._namespaces.append(value)
@@ -102,9 +106,10 @@ class Reached:
         if "query" in names or "eval" in names:
             names.update(re.findall(r"@(\w+)", " ".join(names)))  # as pandas names variables
         self._names |= names
-        self.uses_names |= bool(function.__code__.co_names)
+        self.uses_names |= bool(names - {function.__doc__})
         computes_modules = not _COMPUTES_MODULES.isdisjoint(names) or {"sys", "modules"} <= names
         self.any_module |= computes_modules
+        self.uses_libraries |= computes_modules or not _COMPUTES_GLOBALS.isdisjoint(names)
         imported = self._imports(function)
         if computes_modules:
             imported += [sys.modules[name] for name in names | {module} if name in sys.modules]
@@ -203,8 +208,14 @@ class Reached:
         entry = described.reach(path)
         self.detector.add(entry.detector)
         self._todo += entry.code
+        is_unread = not entry.code and type(entry.value) not in PLAIN and not str(path[-1]).startswith("__")
+        self.uses_libraries |= is_unread  # such as data that is too large to send
         if is_fake(entry.value):
             self.patches[GlobalName(described.name, ".".join(map(str, path)))] = entry.value
+
+
+def _only_loads_pickles(function: types.FunctionType) -> bool:
+    return function.__globals__ is vars(rebuild) or function is cloudpickle_internals.class_maker()
 
 
 def _functions_held_by(value: Any) -> list[Any]:

@@ -77,7 +77,7 @@ _DETAILED_DATA: Final = (
 _OF_INTERPRETER: Final = frozenset(
     """__name__ __doc__ __package__ __loader__ __spec__ __file__ __cached__ __path__ __builtins__ __annotations__
     __annotate__ __conditional_annotations__ __warningregistry__ __module__ __abstractmethods__ _abc_impl _fields
-    _field_defaults _fields_""".split()  # noqa: SIM905
+    _field_defaults _fields_ __dict__ __weakref__""".split()  # noqa: SIM905
 )
 _serials: Final = itertools.count(1)
 
@@ -641,6 +641,9 @@ class ModuleDescription:
         if name is None and (is_defined_by_script(value) or (is_from_program and not is_frozen(value))):
             name = variables.name_of(value)
         is_alias = name not in (None, (self.name, *path)) and not (slot.action is Action.REFILL and entry.assigned)
+        if not is_alias and _is_small_and_flat(value):  # the commonest data, for which a `Pickler` is slow to make
+            entry.code.append(type(value))
+            return slot._replace(data=plain_pickle(value))
         by_value = by_value or (type(value) is types.FunctionType and original_name(value) is None)
         root = Contents(value) if type(value) in CONTAINERS else value
         is_named = issubclass(type(value), type | types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
@@ -687,6 +690,14 @@ def _slot_of_import(value: Any) -> Slot:
     else:
         data = plain_pickle(value)
     return Slot(Action.REPLACE, data, False, mark_of(value), id(value))
+
+
+def _is_small_and_flat(value: Any) -> bool:
+    """Return whether the value is a small container of plain values."""
+    if type(value) not in (dict, list, set, tuple) or len(value) > LONG_ENTRIES:
+        return False
+    items = [*value, *value.values()] if type(value) is dict else list(value)
+    return PLAIN.issuperset(map(type, items)) and sum(map(sys.getsizeof, items)) <= LIGHT_BYTES_MAX
 
 
 def _is_data(value: Any, detailed: bool) -> bool:

@@ -36,6 +36,7 @@ from zcluster.shipping.pickling.placeholders import (
     reason_of,
     warn,
 )
+from zcluster.shipping.pickling.plain import plain_pickle
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
 
 SlotPath = tuple[str | int, ...]
@@ -226,7 +227,20 @@ class ModuleApplier:
                 self._held_back.pop(path, None)
                 del self._applied[path]
         slots = dict.fromkeys(self._deleted(), Slot(Action.DELETE, b"", False)) | state.slots
+        if not self._applied:
+            self._applied = dict(self._matching_constants())
         self._due = {path: slot for path, slot in slots.items() if self._applied.get(path) != slot}
+
+    def _matching_constants(self) -> Iterator[tuple[SlotPath, Slot]]:
+        """Yield the slots of the plain globals and imported modules that are the same here. Most slots are such."""
+        namespace: dict[Any, Any] = own_attributes(self._module)
+        for path, slot in self.state.slots.items():
+            ours = namespace.get(path[0], ABSENT) if len(path) == 1 else ABSENT
+            if type(ours) is types.ModuleType:
+                if slot.action is Action.REPLACE and slot.mark == ours.__name__:
+                    yield path, slot
+            elif type(ours) in PLAIN and slot.action is Action.REBIND and slot.data == plain_pickle(ours):
+                yield path, slot
 
     def _deleted(self) -> Iterator[SlotPath]:
         """Yield the attributes that the import has made here, and that the program lacks."""
@@ -247,7 +261,7 @@ class ModuleApplier:
 
     def need(self, path: SlotPath, with_content: bool = True) -> None:
         """Apply a slot now if it is due, since another pickle refers to its value."""
-        if path:
+        if len(path) > 1:
             self.need(path[:-1], with_content)
         slot = self._due.get(path)
         if slot is None or (not with_content and slot.action is Action.REFILL and self._has_mark(path, slot)):

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from zcluster.shipping.globals.inherited import Inheritance
 
 _THREAD_LIMITERS: Final = frozenset(("threadpool_limits", "ThreadpoolController"))
+_CODECS: Final = ("codec error handler", "codec search function")
 REACHED_MAX: Final = 256
 CHANGED_MODULES_MAX: Final = 32
 """So many changed modules are sent as definitions of their own. Beyond that, all modules become one again."""
@@ -77,7 +78,7 @@ class SetupDescriber:
         self._patched: dict[str, set[SlotPath]] = {}  # the attributes of libraries that `follow` has found patched
         self._parts: dict[str, tuple[dict[str, Any], Definition]] = {}
         self.probe = settings.Probe(settings.SETTINGS | settings.REGISTRIES)
-        self._interpreter_probe = settings.Probe(("recursion limit", "integer digits", "locale"))
+        self._interpreter_probe = settings.Probe(("recursion limit", "integer digits", "locale", *_CODECS))
         self._modules: dict[str, ModuleDescription] = {}
         self._assigned: dict[str, set[SlotPath]] = {}
         self._plan: Plan | None = None
@@ -168,6 +169,7 @@ class SetupDescriber:
             self.refresh()
         self._define()
         detector = reached.detector
+        reached.uses_libraries |= self._inherited is not None  # what a fork inherits is not searched
         if reached.any_module:
             detector.add_length(sys.modules)
         for described in self._modules.values():
@@ -215,13 +217,18 @@ class SetupDescriber:
         loaded, packages = self._loaded, self._packages
         if len(packages) <= PACKAGES_SEARCHED_MAX and not any(data.find(name) >= 0 for name in packages):
             return []
-        words = {word.decode(errors="replace") for word in set(_WORD.findall(data))}
+        words = _words_in(data)
         firsts = {word.partition(".")[0] for word in words}
         names = []
         for module in loaded.keys() & words:
             namespace = vars(loaded[module])
             names += [GlobalName(module, name) for name in namespace.keys() & firsts if callable(namespace[name])]
         return names
+
+    def names_library(self, data: bytes) -> bool:
+        """Return whether a standard pickle may hold an object of a library."""
+        modules = filter(sys.modules.__contains__, _words_in(data) - {"builtins"})
+        return any(name not in self._loaded and not goes_by_value(name) for name in modules)
 
     # -- definitions --------------------------------------------------------------------------------------------------
     def _define(self) -> None:
@@ -376,6 +383,10 @@ class SetupDescriber:
             self._settings[name] = data
         if seed:
             self._settings["NumPy seed"] = seed
+
+
+def _words_in(data: bytes) -> set[str]:
+    return {word.decode(errors="replace") for word in set(_WORD.findall(data))}
 
 
 def key_of(code: Any) -> object:
