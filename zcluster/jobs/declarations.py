@@ -7,22 +7,27 @@ undeploy, and after a restore. All other options take effect when a job runner c
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from zcluster.coordination.steps import Steps
 from zcluster.jobs import records, room
 from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.overview import listing, live_runners, read
+from zcluster.jobs.overview import listing, live_runners, queue_names, read
 from zcluster.jobs.records import DECLARATIONS, FORMAT, Declaration, QueueKeys, RunnerRecord
 from zcluster.jobs.transitions import Write
+from zcluster.jobs.values import count_positional
 
 WRITES_MAX: Final = 4
 """In one transaction, which then has no more operations than that of a single job."""
 
 
 def store(specs: Collection[JobSpec], own: Container[str], parameters: Mapping[str, str]) -> Steps[None]:
-    """Store the declarations that have changed.
+    """Store the declarations that have changed, and the parameters of stored schedules that lack them.
 
     Args:
         own: the functions that the job runner's modules define. An import may be an older copy, so it does not replace
@@ -41,11 +46,27 @@ def store(specs: Collection[JobSpec], own: Container[str], parameters: Mapping[s
             old = records.DECLARATION.try_read(stored.get(key, b""))
             if new != old and (old is None or old.imported or not is_imported):
                 writes.append(Write(key, stored.get(key), records.encode(new)))
+        writes += yield from _name_scheduled_arguments(own, parameters)
         outcomes = []
         for start in range(0, len(writes), WRITES_MAX):
             outcomes.append((yield partial(room.transact, writes[start : start + WRITES_MAX])))
         if all(outcomes):
             return
+
+
+def _name_scheduled_arguments(own: Container[str], parameters: Mapping[str, str]) -> Steps[list[Write]]:
+    """Return the writes for schedules that were stored before their function's declaration, or by an older release."""
+    writes = []
+    for queue in (yield from queue_names()):
+        for key, value in (yield from listing(QueueKeys(queue).stored_schedules)).items():
+            schedule = records.STORED_SCHEDULE.try_read(value)
+            if schedule is None or schedule.parameters or schedule.function not in own:
+                continue
+            names = parameters.get(schedule.function, "")
+            with suppress(msgspec.DecodeError):  # the schedule's jobs report damaged arguments
+                if 0 < count_positional(schedule.arguments) <= len(names.split()):
+                    writes.append(Write(key, value, records.encode(replace(schedule, parameters=names))))
+    return writes
 
 
 def load(function: str) -> Steps[Declaration | None]:

@@ -335,7 +335,6 @@ class JobTask:
     def _invoke(self, arguments: bytes) -> Any:
         """Decode the arguments, and call the job's function. A coroutine is returned without being run."""
         run = current.get()
-        run._parameter_names = self._signature.positional_names
         run._job_function = self._function
         journal = run._journal
         if journal.record.texts:

@@ -7,6 +7,9 @@ had its effect. So the first call after a timeout leaves a mark, which also outl
 
 In later attempts a marked step is not called, and waits for its timeout. A mark is deleted if no step has succeeded
 since, or if the timeout may have failed the attempt; see `note_failure`.
+
+A step that has raised an exception of its own gets no mark. Workflows rely on a retry to call it again, so the retry
+only warns if another step has succeeded since.
 """
 
 from __future__ import annotations
@@ -48,6 +51,17 @@ class _Timeout:
     is_new: bool = False
 
 
+def _earlier_failures(journal: Journal) -> dict[str, int]:
+    """Return the time at which each step has last raised in an earlier attempt."""
+    times: dict[str, int] = {}
+    for name, outcome in journal.outcomes.items():
+        if outcome.kind == "failure":
+            _, queued, failures, _, step = name.split(" ", 4)  # see `Call.failure_name`
+            if f"{queued} {failures}" != journal.epoch:
+                times[step] = max(outcome.at, times.get(step, 0))
+    return times
+
+
 class Fallbacks:
     """The timeouts of one run.
 
@@ -62,7 +76,9 @@ class Fallbacks:
         self._marked: list[_Timeout] = []
         self.kept: dict[str, Mark] = {}
         self.failures: deque[Exception] = deque(maxlen=FAILURES_MAX)
-        last_success = max((step.at for step in journal.steps.values() if step.kind != "sleep"), default=0)
+        successes = [(step.at, name) for name, step in journal.steps.items() if step.kind != "sleep"]
+        last_success, self._last_step = max(successes, default=(0, ""))
+        self._replaced = {name for name, at in _earlier_failures(journal).items() if at < last_success}
         for name, outcome in list(journal.outcomes.items()):
             if outcome.kind != KIND:
                 continue
@@ -75,9 +91,29 @@ class Fallbacks:
             else:
                 self.forget(event_name)
 
+    def warn_if_replaced(self, name: str) -> None:
+        """Warn before a retry calls a step that has raised, if a later step may have been its fallback."""
+        if name in self._replaced:
+            self._replaced.discard(name)
+            LOGGER.warning(
+                "job %s calls the step %r again, although %r has succeeded since it failed. If it has had a fallback, "
+                "both take effect; to prevent that, put the whole `try` statement inside one step",
+                self._journal.id,
+                name,
+                self._last_step,
+            )
+
     def note_timeout(self, name: str, event_name: str, seconds: float = 0.0) -> None:
-        if self._journal.ending is None:
-            self._unmarked.append(_Timeout(name, event_name, seconds))
+        if self._journal.ending is not None:
+            return
+        self._unmarked.append(_Timeout(name, event_name, seconds))
+        if event_name in self.kept:
+            LOGGER.warning(
+                "job %s does not try %r again: it has timed out in an earlier attempt, and a later step may have been "
+                "its fallback. To try it again, rename it, or raise zcluster.jobs.Retry after the fallback",
+                self._journal.id,
+                name,
+            )
 
     def note_call(self, name: str) -> None:
         """Mark the timeouts that have come before a call, which may be their fallback."""
@@ -105,10 +141,12 @@ class Fallbacks:
             may_be_reason = id(timeout.handled) in raised_timeouts if raised_timeouts else timeout.is_new
             if may_be_reason or timeout.handled is None or isinstance(error, Retry):
                 self.forget(timeout.event_name)
-                advice = "a retry tries it again, although other steps have followed it"
-            else:
-                advice = "a retry takes its fallback again. To try it again, raise from its TimeoutError"
-            LOGGER.warning("%r has timed out in job %s, and %s", timeout.name, self._journal.id, advice)
+                LOGGER.warning(
+                    "%r has timed out in job %s, and a retry tries it again. If it has had a fallback, both take "
+                    "effect; to prevent that, put the whole `try` statement inside one step",
+                    timeout.name,
+                    self._journal.id,
+                )
 
     def forget(self, event_name: str) -> None:
         """Delete a mark, if there is one."""

@@ -93,7 +93,6 @@ class Run:
     """
 
     _progress_at = 0.0
-    _parameter_names: Sequence[str] = ()
     _job_function: Callable[..., Any] | None = None
 
     def __init__(self, journal: Journal) -> None:
@@ -330,6 +329,7 @@ class Run:
         with self._call_of(name).attempting():
             if stored is None:
                 journal.flush_history()
+                journal.fallbacks.warn_if_replaced(name)
                 self._commit_transaction(name, transaction)
 
     def _commit_transaction(self, name: str, transaction: Transaction) -> None:
@@ -433,6 +433,8 @@ class Run:
         timeline = self._journal.timeline
         if timeline is not None and timeline.is_in_body():
             timeline.note_call(name)
+            if kind not in ("step", "sleep"):  # a step does this when it begins, which may be later
+                timeline.wait_for_kept()
         return None if stored is None else stored.value
 
     def _check_unused(self, name: str) -> None:
@@ -455,7 +457,8 @@ class Run:
             if journal.before_wait is None:
                 journal.load()
                 journal.fallbacks = Fallbacks(journal)
-                parameters.keep(journal, self._parameter_names)
+                if self._job_function is not None:
+                    parameters.keep(journal, signature_of(self._job_function))
                 journal.before_wait = self._before_wait
         if journal.timeline is not None:
             journal.timeline.enter()

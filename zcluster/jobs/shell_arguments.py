@@ -143,6 +143,7 @@ def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes, old_na
         kwargs[name] = ShellArgument(json.loads(text), text)
     signature = signature_of(function)
     for position, name in enumerate(old_names[: len(args)]):
-        if name in signature.positional_names and not hasattr(function, ANNOTATED_ATTRIBUTE):
-            args[position] = _choose_one(signature.converter(signature.positional_names.index(name)), args[position])
+        parameter = signature.locate(name)
+        if parameter is not None and not hasattr(function, ANNOTATED_ATTRIBUTE):
+            args[position] = _choose_one(signature.converter(parameter), args[position])
     return UNTYPED.encode_arguments(*choose(function, args, kwargs))

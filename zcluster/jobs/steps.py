@@ -66,8 +66,8 @@ def reading(journal: Journal, what: str) -> Iterator[None]:
 def _warn_of_lost_order(function: str) -> None:
     LOGGER.warning(
         "%s runs steps side by side on its own threads or event loop, so the order of their ends is not stored. If it "
-        "depends on that order, a later run may take a second path. In that case make it an `async def`, use "
-        "asyncio.to_thread for threads, and install no other loop",
+        "depends on that order, a later run may take a second path. In that case put the whole race inside one step, "
+        "or make the job an `async def` and use asyncio.to_thread",
         function,
     )
 
@@ -171,6 +171,7 @@ class StepCall(Call):
     def calling(self) -> Iterator[None]:
         """Surround the call of the function."""
         self.journal.flush_history()
+        self.journal.fallbacks.warn_if_replaced(self.name)
         with self.attempting(), watch_writes() as self._block:
             yield
 

@@ -229,6 +229,16 @@ class Signature:
             if len(self._valid_shapes) < SHAPES_MAX:
                 self._valid_shapes.add(shape)
 
+    def locate(self, name: str) -> int | str | None:
+        """Return the position of a parameter, its name if it is keyword-only, or None if there is no such parameter."""
+        if name in self.positional_names:
+            return self.positional_names.index(name)
+        return name if name in self._keywords else None
+
+    def has_moved(self, old_names: list[str]) -> bool:
+        """Return whether one of these positional parameters now has another position, or is keyword-only."""
+        return any(self.locate(name) not in (None, position) for position, name in enumerate(old_names))
+
     def rebind(self, data: bytes, old_names: list[str]) -> bytes:
         """Return stored arguments such that each goes to the parameter for which it was meant.
 
@@ -315,6 +325,10 @@ def signature_of(function: Callable[..., Any]) -> Signature:
 
 _signatures: Final[WeakKeyDictionary[Callable[..., Any], Signature]] = WeakKeyDictionary()
 """The keys are weak because the function of a step is often a closure, which may hold much data."""
+
+
+def count_positional(arguments: bytes) -> int:
+    return len(_split(arguments)[0])
 
 
 def parameter_names(function: Callable[..., Any]) -> str:

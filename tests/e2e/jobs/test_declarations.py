@@ -68,6 +68,7 @@ def test_an_inserted_parameter_takes_no_argument_of_a_job_by_name(cluster, clien
         z("-c", str(cluster.directory), "deploy", "postbox", "--directory", str(tmp_path))
 
     jobs = client.jobs
+    jobs.schedule("early", "postbox:send", "undeclared", "123", cron="0 0 29 2 *")
     deploy_with("to, code: str")
     jobs.pause("default")
     jobs.enqueue("postbox:send", "name", "123")
@@ -77,7 +78,8 @@ def test_an_inserted_parameter_takes_no_argument_of_a_job_by_name(cluster, clien
     jobs.schedule("seldom", "postbox:send", "trigger", "123", cron="0 0 29 2 *")
     deploy_with("to, copies: int = 1, code: str = ''")
     jobs.run_schedule("seldom")
-    until(lambda: len(jobs.describe("waiting")) == 5)
+    jobs.run_schedule("early")
+    until(lambda: len(jobs.describe("waiting")) == 6)
     waiting = jobs.describe("waiting")
     jobs.resume("default")
     for info in waiting:

@@ -11,6 +11,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable
 from contextvars import Context, ContextVar
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,7 +22,7 @@ import pytest
 import zcluster
 from tests.generated.workflows.simulation import Life
 from zcluster import current_job
-from zcluster.jobs import event_loop
+from zcluster.jobs import Retry, event_loop
 from zcluster.jobs.definition import required_spec
 
 DAY = 86_400
@@ -135,6 +136,78 @@ def test_a_sleep_without_await_holds_back_the_code_beside_a_branch(place: str) -
 
     life = enqueued(flow)
     assert (life.finish(flow), effects) == (None, ["beside", "outside at 101"])
+
+
+class Registry:
+    def __init__(self, handler: Callable[[], None]) -> None:
+        self.handlers = {"wait": [handler]}
+
+
+@pytest.mark.parametrize("handler", [linger, partial(rest, 1), Campaign().pace])
+def test_a_sleep_without_await_is_found_through_a_registry(handler: Callable[[], None]) -> None:
+    registry = Registry(handler)
+
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(DAY):
+            registry.handlers["wait"][0]()
+            effects.append(f"outside at {life.seconds:.0f}")
+
+    life = enqueued(flow)
+    assert (life.finish(flow), effects) == (None, ["outside at 100"])
+
+
+@pytest.mark.parametrize("form", ["plain step", "async step", "limited step", "awaited later", "no step"])
+def test_a_sleep_that_is_kept_in_a_variable_passes_before_the_next_step(form: str) -> None:
+    async def read_clock() -> float:
+        return life.seconds
+
+    kept = []
+
+    @job
+    async def flow() -> float | None:
+        run = current_job()
+        async with asyncio.timeout(DAY):
+            kept.append(run.sleep("nap", 100))
+            if form == "no step":
+                return None
+            if form == "plain step":
+                return run.step("next", lambda: life.seconds)
+            if form == "limited step":
+                async with asyncio.timeout(5):
+                    return await run.step("next", read_clock)
+            seconds = await run.step("next", read_clock)
+            if form == "awaited later":
+                await kept[-1]
+            return seconds
+
+    life = enqueued(flow)
+    assert life.finish(flow) == (None if form == "no step" else pytest.approx(100, abs=1))
+    assert round(life.seconds) == 100
+
+
+def test_a_sleep_that_is_given_to_a_task_does_not_hold_up_the_next_step() -> None:
+    @job
+    async def flow() -> int:
+        async with asyncio.timeout(DAY):
+            limit = asyncio.create_task(current_job().sleep("limit", 100))
+            seconds = current_job().step("next", lambda: round(life.seconds))
+            await limit
+        return seconds
+
+    life = enqueued(flow)
+    assert (life.finish(flow), round(life.seconds)) == (0, 100)
+
+
+def test_a_sleep_that_no_task_awaits_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    @job
+    async def flow() -> None:
+        async with asyncio.timeout(DAY):
+            _forgotten = current_job().sleep("nap", 100)
+            await asyncio.gather(step("a"), step("b"))
+
+    assert enqueued(flow).finish(flow) is None
+    assert "the sleep 'nap' was never awaited" in caplog.text
 
 
 def test_a_bare_sleep_loses_against_a_shorter_timeout_or_step() -> None:
@@ -528,6 +601,61 @@ def test_a_retry_calls_a_step_whose_timeout_is_raised_together_with_a_failure() 
     assert (retried(flow, 1), effects) == (None, ["card", "report", "card"])
 
 
+def test_a_retry_warns_that_it_keeps_a_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    assert retried(with_fallback, 2) == "invoice"
+    assert caplog.text.count("does not try 'card' again") == 2
+
+
+def test_raising_retry_gives_up_a_kept_timeout() -> None:
+    @job
+    async def flow() -> None:
+        await pay()
+        if effects == ["card", "invoice", "ship"]:
+            effects.append("retry")
+            raise Retry(after=1)
+        current_job().step("ship", fail_twice)
+
+    assert (retried(flow, 2), effects[3:5]) == (None, ["retry", "card"])
+
+
+def decline_once() -> None:
+    effects.append("card")
+    if effects.count("card") == 1:
+        raise ConnectionError
+
+
+def pay_or_bill() -> None:
+    try:
+        current_job().step("card", decline_once)
+    except ConnectionError:
+        current_job().step("invoice", effects.append, "invoice")
+
+
+def test_a_retry_warns_before_it_calls_a_failed_step_that_had_a_fallback(caplog: pytest.LogCaptureFixture) -> None:
+    @job
+    def flow() -> None:
+        pay_or_bill()
+        current_job().sleep("nap", DAY)
+        current_job().step("ship", fail_twice)
+
+    assert (retried(flow, 2), effects) == (None, ["card", "invoice", "ship", "card", "ship", "ship"])
+    assert caplog.text.count("calls the step 'card' again, although 'invoice' has succeeded") == 1
+    assert "calls the step 'ship' again" not in caplog.text
+
+
+@pytest.mark.parametrize("choice", [pay, pay_or_bill])
+def test_a_step_around_a_fallback_keeps_it_in_each_retry(choice: Callable, caplog: pytest.LogCaptureFixture) -> None:
+    @job
+    async def flow() -> None:
+        paid = current_job().step("pay", choice)
+        if choice is pay:
+            await paid
+        fail_twice()
+
+    assert (retried(flow, 2), effects) == (None, ["card", "invoice", "ship", "ship", "ship"])
+    assert "'card'" not in caplog.text
+
+
 # -- deploys ----------------------------------------------------------------------------------------------------------
 @job
 async def paying() -> str:
@@ -651,6 +779,33 @@ def test_a_job_that_has_not_begun_keeps_its_arguments_too() -> None:
         current_job().sleep("nap", DAY)
 
     assert (enqueued(first, "ada", 5).finish(inserted), effects) == (None, ["0 5"] * 2)
+
+
+def test_an_argument_follows_a_parameter_that_has_become_keyword_only() -> None:
+    @job
+    def first(user, amount):
+        pass
+
+    @job
+    def inserted(user, discount=0, *, amount=0):
+        current_job().sleep("nap", DAY)
+        return [user, discount, amount]
+
+    assert enqueued(first, "ada", 5).finish(inserted) == ["ada", 0, 5]
+
+
+def test_a_job_that_has_not_begun_warns_of_an_unclear_parameter(caplog: pytest.LogCaptureFixture) -> None:
+    @job
+    def first(user, amount):
+        pass
+
+    @job
+    def renamed_and_added(user, total, discount=0):
+        current_job().sleep("nap", DAY)
+        return [user, total, discount]
+
+    assert enqueued(first, "ada", 5).finish(renamed_and_added) == ["ada", 5, 0]
+    assert caplog.text.count("gets its arguments by position") == 1
 
 
 # -- values -----------------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -40,6 +40,7 @@ async def step(call: StepCall) -> Any:
     try:
         if timeline is None or not timeline.is_in_body():
             return await _unordered_step(call)
+        timeline.wait_for_kept()
         if timeline.is_alone() and call.event_name not in timeline.history.begun:
             return await _unordered_step(call)
         return await _OrderedStep(timeline, call).run()
@@ -208,6 +209,7 @@ class SleepCall:
     Attributes:
         block: waits as a call without `await` does, and stores the step.
         has_blocked: the workflow was alone at the call, so the time has already passed.
+        is_made_up: the time has passed after the call, because the workflow has gone on without awaiting it.
     """
 
     timeline: Timeline
@@ -215,6 +217,7 @@ class SleepCall:
     duration: int
     block: Callable[[], None]
     has_blocked: bool = False
+    is_made_up: bool = False
 
     def begin(self, job_function: Callable[..., Any] | None) -> Sleep:
         """Return the awaitable. A workflow that is alone waits at once, since it may never await the call."""
@@ -226,6 +229,8 @@ class SleepCall:
     async def wait(self) -> None:
         timeline, journal = self.timeline, self.timeline.journal
         journal.check_going()
+        if self.is_made_up:
+            return
         event = Event(f"sleep {self.name}", State.SLEEPING, gate=timeline.loop.create_future())
         is_alone = timeline.is_alone() and event.name not in timeline.history.begun
         if is_alone or timeline.is_inserted(event.name) or not timeline.is_in_body():
@@ -269,14 +274,14 @@ class SleepCall:
         event.when = loop_time(self.timeline.loop, deadline)
 
     def _outlast_timeouts(self, event: Event) -> None:
-        """Begin a sleep anew that has timed out in an earlier attempt, since the timeout has also begun anew."""
+        """Make a sleep that has timed out in an earlier attempt end after the pending timeouts of this attempt."""
         record = self.timeline.journal.record
         delays = [timer.delay for timer in self.timeline.timers.pending.values()]
         self.duration += round(min(max(delays, default=0), DELAY_MAX_S) * SECOND)
         self._set_deadline(event, Wait(self.name, call=record.attempt, retried=record.queued))
 
     def _serve_again(self, event: Event, is_first: bool) -> None:
-        """Let a sleep whose time has passed lose against whatever it would have lost against."""
+        """Let shorter timeouts and steps end before a sleep that has already passed at its call."""
         if is_first and self.duration and self.timeline.branches:
             LOGGER.warning(
                 "the sleep %r has held up the branches or timeouts that began after its call; to let it run beside "
@@ -286,10 +291,12 @@ class SleepCall:
         event.is_served = True
         self._set_deadline(event, Wait(self.name, call=1))
 
-    def make_up(self, task: asyncio.Task[Any] | None) -> None:
-        """Wait for a sleep that `task` has not awaited, and stop that task."""
+    def make_up(self, task: asyncio.Task[Any] | None, earlier_timers: int) -> None:
+        """Wait for a sleep that `task` has not awaited, and stop that task. Its later timeouts skip the wait."""
+        self.is_made_up = True
         try:
-            self.block()
+            with self.timeline.timers.setting_aside(earlier_timers, task):
+                self.block()
         except Suspend:
             LOGGER.warning("the sleep %r is not awaited, so the code up to the next step has run early", self.name)
             if task is not None and task is not asyncio.current_task():
@@ -297,26 +304,38 @@ class SleepCall:
             raise
 
 
+def _call_unless_begun(coroutine: Coroutine[Any, Any, None], make_up: Callable[[], None]) -> None:
+    if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        make_up()
+
+
 class Sleep(CoroutineProxy):
-    """The result of `Run.sleep`. If its caller discards it at once, the workflow waits before its next step."""
+    """The result of `Run.sleep`. If its caller does not await it, the workflow waits before its next step."""
 
     def __init__(self, call: SleepCall) -> None:
         super().__init__(call.wait())
         self._call = call
         self._task = asyncio.current_task()
         self._turn = call.timeline.timers.turn
+        self._make_up = partial(call.make_up, self._task, call.timeline.timers.count)
         call.timeline.unawaited.add(self._coroutine)
+        if not call.has_blocked:
+            kept = call.timeline.kept.setdefault(self._task, [])
+            kept.append(partial(_call_unless_begun, self._coroutine, self._make_up))
 
     def __del__(self) -> None:
         if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
             return
         call, timeline = self._call, self._call.timeline
-        if call.has_blocked or timeline.journal.ending is not None:
-            self._coroutine.close()
-        elif timeline.timers.turn == self._turn and asyncio.current_task(timeline.loop) is self._task:
-            self._coroutine.close()
-            timeline.dropped.append(partial(call.make_up, self._task))
+        self._coroutine.close()
+        if call.has_blocked or call.is_made_up or timeline.journal.ending is not None:
+            return
+        is_in_same_turn = timeline.is_in_body() and timeline.timers.turn == self._turn
+        if is_in_same_turn and asyncio.current_task(timeline.loop) is self._task:
+            timeline.dropped.append(self._make_up)
             timeline.wake()
+        else:
+            LOGGER.warning("the sleep %r was never awaited, so job %s has skipped it", call.name, timeline.journal.id)
 
 
 # -- threads ----------------------------------------------------------------------------------------------------------
@@ -386,5 +405,7 @@ class ThreadCall:
 def before_blocking_step(timeline: Timeline, call: StepCall) -> None:
     if _thread.call is not None and not enclosing_step.get():
         _thread.call.before_step(call)
-    elif not timeline.is_in_body():
+    elif timeline.is_in_body():
+        timeline.wait_for_kept()
+    else:
         call.warn_if_concurrent()

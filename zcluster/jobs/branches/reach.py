@@ -1,21 +1,40 @@
 """Finding the source that a job function may run, without running any of the program's code.
 
-The search follows global names, closures and imports. The type of a variable is unknown, so each attribute's name is
-looked up in every module and class that the search has met. Libraries are searched only for functions that are named.
+The search follows global names, closures, imports, and the contents of containers and of the program's objects. The
+type of a variable is unknown, so each attribute's name is looked up in every module and class that the search has met.
+Libraries are searched only for functions that are named.
 """
 
 from __future__ import annotations
 
 import ast
+import gc
 import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from importlib.util import resolve_name
-from types import FunctionType, MethodType, ModuleType
-from typing import Any
+from itertools import islice
+from types import FunctionType, MappingProxyType, MethodType, ModuleType
+from typing import Any, Final
 
 from zcluster.shipping.script import is_installed
+
+_CONTAINERS: Final = (
+    dict,
+    list,
+    tuple,
+    set,
+    frozenset,
+    MappingProxyType,
+    partial,
+    MethodType,
+    staticmethod,
+    classmethod,
+)
+CONTENTS_MAX: Final = 10_000
+"""The most objects that are visited below one name. A table of data must not hold up the event loop."""
 
 
 class Reach:
@@ -63,23 +82,29 @@ class Reach:
                     self._add(sys.modules.get(resolve_name(name, function.__globals__.get("__package__"))))
 
     def _add(self, value: Any) -> None:
-        if id(value) in self._seen:
-            return
-        self._seen[id(value)] = value
+        found = [value]
+        for item in islice(found, CONTENTS_MAX):
+            if id(item) not in self._seen:
+                self._seen[id(item)] = item
+                found += self._visit(item)
+
+    def _visit(self, value: Any) -> list[Any]:
+        """Note a function, module or class for the search. Return the objects to which `value` leads."""
         kind = type(value)  # `isinstance` would wake a lazy proxy
         if kind is FunctionType:
-            self._add(vars(value).get("__wrapped__"))
             if not self._is_runtime(str(value.__globals__.get("__name__"))):
                 self._pending.append(value)
-        elif kind in (MethodType, staticmethod, classmethod):
-            self._add(value.__func__)
-        elif kind is ModuleType:
+            return [vars(value).get("__wrapped__")]
+        if kind is ModuleType:
             if not self._is_library(str(vars(value).get("__name__"))):
                 self._owners.append(value)
-        elif issubclass(kind, type):
+            return []
+        if issubclass(kind, type):
             self._owners += [base for base in value.__mro__ if not self._is_library(str(base.__module__))]
-        else:
-            self._add(kind)
+            return []
+        if issubclass(kind, _CONTAINERS) or not self._is_library(str(kind.__module__)):
+            return [kind, *gc.get_referents(value)]
+        return [kind]
 
     def _is_runtime(self, module: str) -> bool:
         package = module.partition(".")[0]

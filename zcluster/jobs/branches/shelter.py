@@ -69,7 +69,7 @@ class Sheltered(CoroutineProxy):
     def _relay(self, awaited: Any) -> Any:
         if not asyncio.isfuture(awaited) or awaited.get_loop() is not self._task.get_loop():
             return awaited
-        awaited._asyncio_future_blocking = False  # the protocol of futures asks this of whoever drives a coroutine
+        awaited._asyncio_future_blocking = False  # a Task resets this flag too, when a coroutine yields a future
         gate = Gate(partial(self._cancel, awaited))
         awaited.add_done_callback(lambda _: gate.set_result(None))
         return next(gate.__await__())

@@ -2,7 +2,7 @@
 
 Such a sleep has to end the run at its call, whereas one that is awaited lets other branches go on. The call itself
 cannot tell them apart. A run uses each name once, so the name leads to the call in the source. Where it does not,
-`awaiting.Sleep` notices that the result is discarded.
+`awaiting.Sleep` makes up for the wait before the next step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the body of one run waits for: its tasks, events and timers. `Turns` decides what it gets next.
+"""The tasks, events and timers of one run's body. `Turns` chooses the body's next event.
 
 A timeline is passive until the job's first step or wait, so a job that is no workflow runs as on any loop. Its methods
 belong to the loop's thread unless they say otherwise.
@@ -40,6 +40,7 @@ class Timeline:
         inserted: the steps that a deploy has added; see `is_inserted`.
         unawaited: the coroutines of steps and sleeps that have been handed out.
         dropped: a call for each sleep that the body has discarded, which makes up for the wait.
+        kept: task -> the same for the sleeps that it has called since it last created a task, which might await them.
         threads: the number of the body's calls that are in progress on other threads.
         is_stirred: a callback of the body has been scheduled since `Turns` last looked.
         is_timing_out: the run is ending, but the current turn is a timer's, whose cancellation may reach a step.
@@ -73,6 +74,7 @@ class Timeline:
         self.held: dict[str, Event] = {}
         self.inserted: dict[str, Event] = {}
         self.dropped: list[Callable[[], None]] = []
+        self.kept: dict[asyncio.Task[Any] | None, list[Callable[[], None]]] = {}
         self._ended: _Heap = []
         self._sleeps: _Heap = []
         self._make_turns = make_turns
@@ -101,6 +103,11 @@ class Timeline:
     def wait_for_dropped(self) -> None:
         while self.dropped:
             self.dropped.pop(0)()
+
+    def wait_for_kept(self) -> None:
+        """Before an effect of the current task, wait for the sleeps that it has neither awaited nor passed on."""
+        for make_up in self.kept.pop(asyncio.current_task(), ()):
+            make_up()
 
     def note_call(self, name: str) -> None:
         """Note how far the body has come, so that a step which a deploy inserts before this call is recognized."""
@@ -157,14 +164,16 @@ class Timeline:
         self.has_branched = True
         self.new_tasks.add(task)
         self.branches[task] = asyncio.current_task(self.loop)
+        self.kept.pop(self.branches[task], None)
         task.add_done_callback(self._on_branch_done)
 
     def _on_branch_done(self, task: asyncio.Task[Any]) -> None:
         del self.branches[task]
+        self.kept.pop(task, None)
         self.new_tasks.discard(task)
         self.durable_tasks.discard(task)
         if self.journal.ending is not None and not task.cancelled():
-            task.exception()  # asyncio would log that nobody has retrieved the ending
+            task.exception()  # asyncio would log "Task exception was never retrieved"
         self.wake()
 
     def _on_timer_due(self, timer: Timer) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import Context, copy_context
 from typing import Any, Final
 
@@ -46,6 +47,7 @@ class Timer(asyncio.TimerHandle):
         self.callback, self.args, self.context = callback, args, context
         self.task = asyncio.current_task()
         self.turn = timers.turn
+        self.number = timers.count
         self.deadline = when
         self.delay = 0.0
         self.polls = 0
@@ -82,6 +84,7 @@ class Timers:
     Attributes:
         pending, due: by `id`, because handles compare by their values.
         on_due: decides when a timer that is due fires. Without it, timers fire at once.
+        count: the number of timers that the body has set.
         turn: the position in the history after the latest event.
         polls: task -> its timers that have fired since a step or sleep began or ended.
     """
@@ -90,6 +93,7 @@ class Timers:
         self.loop = loop
         self.pending: dict[int, Timer] = {}
         self.due: dict[int, Timer] = {}
+        self.count = 0
         self.turn = 0
         self.polls: dict[object, int] = {}
         self.on_due: Callable[[Timer], None] | None = on_due
@@ -98,6 +102,7 @@ class Timers:
         self, when: float, delay: float, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
     ) -> Timer:
         timer = Timer(self, when, callback, args, copy_context() if context is None else context)
+        self.count += 1
         timer.delay = delay
         timer.polls = self.polls.get(timer.task, 0)
         self.pending[id(timer)] = timer
@@ -155,6 +160,16 @@ class Timers:
         for timer in list(self.pending.values()):
             yield timer, counts[timer.name]
             counts[timer.name] += 1
+
+    @contextmanager
+    def setting_aside(self, first_number: int, task: asyncio.Task[Any] | None) -> Iterator[None]:
+        """Keep a task's latest timers from counting through a suspension in the block."""
+        latest = [timer for timer in self.pending.values() if timer.task is task and timer.number >= first_number]
+        aside = {id(timer): self.pending.pop(id(timer)) for timer in latest}
+        try:
+            yield
+        finally:
+            self.pending |= aside
 
     def save(self, history: History, place: str) -> None:
         """Add the deadlines that no earlier suspension has stored."""

@@ -280,6 +280,8 @@ class Turns:
             timeline.main.uncancel()
         with suppress(*ENDINGS):
             timeline.wait_for_dropped()
+            if not has_failed:
+                timeline.wait_for_kept()
         if timeline.is_closed or not (timeline.branches or self._journal.in_flight):
             return
         self._steps_until = self._loop.time() + (FAILURE_PATIENCE_S if has_failed else 0)
