@@ -361,6 +361,20 @@ def test_another_kind_of_loop_repeats_no_step(monkeypatch: pytest.MonkeyPatch) -
     assert (enqueued(flow).finish(flow), effects) == (None, ["card", "invoice", "a", "b"])
 
 
+def test_the_loop_keeps_the_settings_of_the_programs_policy(monkeypatch: pytest.MonkeyPatch) -> None:
+    def configured_loop() -> asyncio.AbstractEventLoop:
+        loop = asyncio.SelectorEventLoop()
+        loop.set_exception_handler(lambda _, context: effects.append(context["message"]))
+        return loop
+
+    @job
+    async def flow() -> None:
+        asyncio.get_running_loop().call_exception_handler({"message": "reported"})
+
+    monkeypatch.setattr(asyncio, "new_event_loop", configured_loop)
+    assert (enqueued(flow).finish(flow), effects) == (None, ["reported"])
+
+
 # -- timeouts ---------------------------------------------------------------------------------------------------------
 def test_a_step_that_timed_out_can_be_tried_again_under_its_name() -> None:
     @job

@@ -10,10 +10,10 @@ when it has nothing left to do. The order is stored before anything that depends
 
 Timeouts, semaphores, queues and task groups need no code here. They do the same when they get the same events.
 
-    loop       the event loop, which reports the body's tasks, timers and threads
+    loop       the event loop, which reports the body's tasks, timers and threads; `on_uvloop` adapts uvloop to it
     events     an event and its states; `timers` has the body's timers
     history    the stored order
-    timeline   what the body waits for
+    timeline   the body's pending tasks, events and timers
     turns      choosing the next event, suspending the run, and winding it down
     awaiting   the body's side: awaiting a step, a sleep or a thread
     statements the sleeps that are written without `await`; `reach` finds the source to search

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextvars import Context, ContextVar
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from zcluster.jobs.branches import awaiting
 from zcluster.jobs.branches.timeline import Timeline
@@ -14,14 +15,19 @@ from zcluster.jobs.branches.timers import package_of
 from zcluster.jobs.branches.turns import Turns
 from zcluster.jobs.journal import Journal, enclosing_step
 
+if TYPE_CHECKING:
+    _Loop = asyncio.SelectorEventLoop
+else:
+    _Loop = object
+
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _current: Final[ContextVar[Timeline | None]] = ContextVar("zcluster.jobs.timeline", default=None)
 
 
-class JobLoop(asyncio.SelectorEventLoop):
-    """asyncio's own loop, with a look at the calls that come from the body of a job.
+class JobLoop(_Loop):
+    """A mixin for an event loop, which reports the calls that come from the body of a job.
 
     Attributes:
         timelines: by the main task of each job that is running.
@@ -68,6 +74,10 @@ class JobLoop(asyncio.SelectorEventLoop):
         return call.follow(super().run_in_executor(executor, call.run, func, args))
 
 
+class SelectorJobLoop(JobLoop, asyncio.SelectorEventLoop):
+    pass
+
+
 def _observer(context: Context | None) -> Timeline | None:
     """Return the timeline of the body to which a context belongs. None stands for the current context."""
     if context is None:
@@ -80,12 +90,25 @@ def _observer(context: Context | None) -> Timeline | None:
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
-    """Return a JobLoop, unless the program has installed another kind of loop, such as uvloop."""
+    """Return a JobLoop of the kind that the program has installed. A loop of an unknown class is used as it is."""
     chosen = asyncio.new_event_loop()
-    if type(chosen) is not asyncio.SelectorEventLoop:
+    loop: JobLoop
+    if type(chosen) is asyncio.SelectorEventLoop:
+        loop = SelectorJobLoop()
+    elif type(chosen) is getattr(sys.modules.get("uvloop"), "Loop", None):
+        from zcluster.jobs.branches.on_uvloop import Uvloop
+
+        class UvloopJobLoop(JobLoop, Uvloop):
+            pass
+
+        loop = UvloopJobLoop()
+    else:
         return chosen
+    loop.set_debug(chosen.get_debug())  # the program's policy may have configured its loop
+    loop.set_exception_handler(chosen.get_exception_handler())
+    loop.set_task_factory(chosen.get_task_factory())
     chosen.close()
-    return JobLoop()
+    return loop
 
 
 async def run_body(journal: Journal, call: Callable[[], Any]) -> Any:
