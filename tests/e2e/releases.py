@@ -20,6 +20,7 @@ PACKAGE = Path(zcluster.__file__).parent
 PREVIOUS_VERSION = "0.0.1"
 SHOP = """
 import multiprocessing
+import threading
 import zcluster
 
 @zcluster.job
@@ -28,6 +29,11 @@ def spawn():
     child.start()
     child.join()
     return child.exitcode
+
+@zcluster.job(rerun=False)
+def pay():
+    zcluster.current_job().progress("begun")
+    threading.Event().wait()
 
 def decline():
     raise ConnectionError("declined")
@@ -68,6 +74,7 @@ class Installation:
     """A directory on PYTHONPATH that holds zcluster. Commands run in its parent, beside `shop.py`."""
 
     def __init__(self, directory: Path) -> None:
+        self.last_stderr = ""
         self.package = directory / "zcluster"
         self._directory = directory
         (directory.parent / "shop.py").write_text(SHOP)
@@ -114,6 +121,7 @@ class Installation:
             check=False,
             timeout=300,
         )
+        self.last_stderr = done.stderr
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout.strip()
 

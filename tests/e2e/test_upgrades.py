@@ -78,7 +78,10 @@ def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_t
         with pytest.raises(AssertionError, match="shop was not restarted"):
             installation.command("restart", "jobs")
         assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS_VERSION
+        payment = client.jobs.enqueue("shop:pay")
+        until(lambda: payment.info().progress, WAIT_S)
         installation.command("restart", "n1,router")  # as if the next command had been interrupted
+        assert f"the job {payment.id} of shop:pay has rerun=False" in installation.last_stderr
         installation.command("restart")
         check_shop(client, 3, zcluster.__version__)
 

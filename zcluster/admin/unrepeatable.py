@@ -21,7 +21,7 @@ from zcluster.jobs.records import JOB, QueueKeys
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments
 from zcluster.system.process import Identity, Process
-from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN
+from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN, PROTOCOL
 from zcluster.tasks.running import FINISH, flags_of_running
 
 POLL_S: Final = 0.1
@@ -34,12 +34,28 @@ OnWait = Callable[[str], None]
 """Called with a description of the work that is waited for."""
 
 
-def interruption_warnings(access: Access, name: str) -> list[str]:
-    """Return a warning for each job or task with `rerun=False` that a stop of this node or process would interrupt."""
+def interruption_warnings(access: Access, name: str, stopping: str = "") -> list[str]:
+    """Return a warning for each job or task with `rerun=False` that a stop of this node or process would interrupt.
+
+    Args:
+        stopping: what the warnings name as being stopped, if that is something on which the process depends.
+    """
+    stopping = stopping or name
     try:
-        return [f"{work}; it fails unless it ends before {name} stops" for work in _work_in_hand(access, name)]
+        return [f"{work}; it fails unless it ends before {stopping} stops" for work in _work_in_hand(access, name)]
     except Error as error:
         return [f"cannot tell whether {name} runs a job with rerun=False, which would fail: {error}"]
+
+
+def upgrade_warnings(access: Access) -> list[str]:
+    """Return the warnings for job runners of another task protocol, which lose their runs with the old router."""
+    warnings = []
+    for deployment in deployments.read_valid(access.directory):
+        report = deployments.read_report(access.directory, deployment.name)
+        if report is None or report.task_protocol == PROTOCOL:
+            continue
+        warnings += interruption_warnings(access, deployment.name, "the old router")
+    return warnings
 
 
 def _work_in_hand(access: Access, name: str) -> Iterator[str]:

@@ -29,10 +29,12 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     You can also name a worker, router, gateway, or jobs for the deployed modules. Each must work again before the next
     is restarted; if it cannot, the command fails with the cause.
     """
-    from zcluster.admin.unrepeatable import interruption_warnings
+    from zcluster.admin.unrepeatable import interruption_warnings, upgrade_warnings
 
     cluster = app.running_cluster()
     warn_of_unused(app)
+    for warning in upgrade_warnings(cluster):
+        app.say(escape(f"warning: {warning}"))
 
     def show(name: str, seconds: float | None) -> None:
         if seconds is None:
