@@ -24,7 +24,7 @@ def is_mock(value: Any) -> bool:
 
 def reduce_mock(mock: Any) -> tuple[Any, ...]:
     if type(mock) is types.FunctionType:
-        return make_function, (vars(mock)["mock"],)
+        return make_function, (vars(mock)["mock"],), (None, _added_attributes(mock))
     own = vars(mock)
     function = own.get("_mock_delegate")
     attributes = {name: child for name, child in own["_mock_children"].items() if is_mock(child)}
@@ -46,12 +46,23 @@ def reduce_mock(mock: Any) -> tuple[Any, ...]:
     return kind, (), (attributes, of_class, specification), None, None, configure
 
 
+def _added_attributes(function: types.FunctionType) -> dict[str, Any]:
+    """Return the attributes that an `autospec` function has beyond its mock's, such as the records of a spy."""
+    added = vars(function).keys() - {"mock", *dir(type(vars(function)["mock"]))}
+    attributes = {name: vars(function)[name] for name in sorted(added) if not name.startswith(_INTERNAL)}
+    return attributes | {"__name__": function.__name__}
+
+
 def make_function(mock: Any) -> Any:
     def function(*args: Any, **kwargs: Any) -> Any:
         return mock(*args, **kwargs)
 
-    vars(function)["mock"] = mock
-    return function
+    async def async_function(*args: Any, **kwargs: Any) -> Any:
+        return await mock(*args, **kwargs)
+
+    made = async_function if issubclass(type(mock), sys.modules["unittest.mock"].AsyncMock) else function
+    vars(made)["mock"] = mock
+    return made
 
 
 def configure(mock: Any, state: tuple[dict[str, Any], ...]) -> None:
