@@ -332,7 +332,8 @@ class ModuleApplier:
             base = rebuild.load(previous.data)  # first, because loading a class by value updates it
         theirs = rebuild.load(slot.data)
         may_be_ours = is_same or ((bool(slot.mark) or not slot.address) and self._claim(ours, slot))
-        if slot.action is Action.REPLACE:
+        is_other_kind = is_unavailable(theirs) and not is_same and slot.mark not in ("", mark_of(ours))
+        if slot.action is Action.REPLACE or (is_other_kind and not self.keep_ours):
             may_be_ours = False
         elif base is not ABSENT and (slot.merges or self.keep_ours or merging.alike(base, theirs)):
             theirs = merging.merge(ours, base, theirs, self.keep_ours)
