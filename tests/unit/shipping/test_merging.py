@@ -51,3 +51,10 @@ def test_cycles_end() -> None:
     merged = merge(ring(0), ring(0), ring(1))
     assert merged["n"] == 1
     assert merged["self"] is merged
+
+
+def test_floats_are_alike_if_no_calculation_tells_them_apart() -> None:
+    for text in ("nan", "0.0", "-0.0", "1.5"):
+        assert alike(float(text), float(text))
+    assert not alike(0.0, -0.0)
+    assert not alike(1.5, float("nan"))

@@ -21,7 +21,14 @@ from typing import Any, Final
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import is_importable
 from zcluster.shipping.pickling.placeholders import is_unavailable
-from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance, is_python_instance
+from zcluster.shipping.pickling.value_types import (
+    ABSENT,
+    PLAIN,
+    is_frozen,
+    is_plain_instance,
+    is_python_instance,
+    is_query_class,
+)
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
 _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
@@ -36,8 +43,10 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
         return kind not in PLAIN and not is_mock(old) and old is not ABSENT
     if kind is not type(new) or is_mock(old) or is_mock(new) or old is ABSENT or new is ABSENT:
         return False
+    if kind in (float, complex):
+        return bool(old and old == new) or repr(old) == repr(new)  # equality is wrong for -0.0 and NaN
     if kind in PLAIN:
-        return bool(old == new or (old != old and new != new))  # noqa: PLR0124
+        return bool(old == new)
     if kind in _LOCKS or isinstance(old, io.TextIOWrapper):
         return True
     if (
@@ -96,6 +105,8 @@ def _parts(value: Any) -> list[Any]:
         return [value.fget, value.fset, value.fdel]
     if kind is types.MappingProxyType:
         return [dict(value)]
+    if is_query_class(kind):
+        return [vars(value)]
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):
         return [reduced]
@@ -143,7 +154,8 @@ class _Merge:
                 theirs.difference_update(removed)
                 theirs.update(added)
                 return theirs
-            if is_plain_instance(theirs) and not kind.__module__.startswith("pandas"):  # it caches columns
+            has_caches = kind.__module__.startswith("pandas") or is_query_class(kind)
+            if is_plain_instance(theirs) and not has_caches:
                 self._mapping(vars(ours), vars(base), vars(theirs))
                 return theirs
             self._visited.discard(id(theirs))

@@ -73,7 +73,15 @@ from zcluster.shipping.pickling.placeholders import (
     unavailable_class,
     warn,
 )
-from zcluster.shipping.pickling.plain import BoundedFile, Evaluated, Keep, TooBig, is_being_changed, plain_pickle
+from zcluster.shipping.pickling.plain import (
+    BoundedFile,
+    Evaluated,
+    Keep,
+    TooBig,
+    has_other_threads,
+    is_being_changed,
+    plain_pickle,
+)
 from zcluster.shipping.pickling.rebuild import Reference
 from zcluster.shipping.pickling.value_types import ABSENT, CLASS_CACHES, CONTAINERS, PLAIN, is_frozen
 from zcluster.tasks.protocol import Definition
@@ -356,8 +364,14 @@ class Variables:
                 variable.detector.add_snapshot(self.snapshot(value))
             if is_long_and_plain(value):
                 return Kind.DATA, plain_pickle(value)
+            may_race = frozen and has_other_threads()
             data, pickler = self._dump_with_aliases(name, variable)
             self._track_parts(name, variable, pickler)
+            if may_race and (pickler.classes or pickler.functions):
+                earlier = data
+                data, pickler = self._dump_with_aliases(name, variable)
+                if data != earlier:
+                    self._track_parts(name, variable, pickler)
         except Exception as error:
             if is_being_changed(error):
                 raise
@@ -420,9 +434,12 @@ class Variables:
         source = script.current()
         may_be_changed = name.variable in source.changed or not source.body
         bytes_max = None if may_be_changed else MODERATE_BYTES_MAX
+        may_race = has_other_threads()
         try:
             data, pickler = self._dump(UNNAMED, variable, bytes_max=bytes_max)
             variable.detector.add_snapshot(self.snapshot(value))
+            if may_race:
+                data, pickler = self._dump(UNNAMED, variable)
         except Exception as error:
             if is_being_changed(error):
                 raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import pickle
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -33,6 +34,15 @@ def dump_plain(value: Any, keep: Keep | None, use: reducers.Use) -> bytes:
 def is_being_changed(error: Exception) -> bool:
     """Return whether the error means that another thread changed what was being read, so that a retry may work."""
     return isinstance(error, RuntimeError) and "during iteration" in str(error)
+
+
+def has_other_threads() -> bool:
+    """Return whether another thread may run the program's code, and so change a value while it is pickled.
+
+    A change between a pickle and the snapshot after it would never be sent. So such a value is then pickled again.
+    """
+    others = set(threading.enumerate()) - {threading.current_thread()}
+    return any(thread.name not in ("zcluster-channel", "zcluster-guardian") for thread in others)
 
 
 class TooBig(Exception):

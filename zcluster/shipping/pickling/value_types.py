@@ -10,6 +10,7 @@ import _thread
 import enum
 import functools
 import re
+import sys
 import types
 import typing
 from typing import Any, Final
@@ -101,6 +102,12 @@ def is_plain_instance(value: Any) -> bool:
     """Return whether all of the object's state is in its `__dict__`."""
     has_slots = any(vars(cls).get("__slots__") for cls in type(value).__mro__)
     return bool(type(value).__dictoffset__) and not has_slots and is_python_instance(value)
+
+
+def is_query_class(cls: Any) -> bool:
+    """Return whether this is a QuerySet class of Django. Pickling a query runs it, and it keeps those rows for good."""
+    query_set = getattr(sys.modules.get("django.db.models.query"), "QuerySet", ())
+    return issubclass(type(cls), type) and issubclass(cls, query_set)
 
 
 def own_attributes(value: Any) -> dict[str, Any]:

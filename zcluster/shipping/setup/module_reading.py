@@ -21,21 +21,23 @@ import itertools
 import marshal
 import sys
 import types
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from zcluster.shipping.definitions import UNNAMED, GlobalName
-from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
 from zcluster.shipping.globals.reach import track_code, track_names
 from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_light
 from zcluster.shipping.pickling.bytecode import uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, is_importable, original_name, replaced
-from zcluster.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
-from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable
-from zcluster.shipping.pickling.plain import Evaluated, TooBig, plain_pickle
+from zcluster.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
+from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, warn
+from zcluster.shipping.pickling.plain import Evaluated, TooBig, has_other_threads, is_being_changed, plain_pickle
 from zcluster.shipping.pickling.rebuild import Reference, cell_content, make_lasting, original
+from zcluster.shipping.pickling.special_types import reduce_to_dictionary
 from zcluster.shipping.pickling.value_types import (
     ABSENT,
     CLASS_CACHES,
@@ -43,6 +45,7 @@ from zcluster.shipping.pickling.value_types import (
     PLAIN,
     is_frozen,
     is_plain_instance,
+    is_query_class,
     own_attributes,
 )
 from zcluster.shipping.script import GENERATORS
@@ -64,10 +67,12 @@ from zcluster.shipping.setup.module_state import (
 )
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
 
+T = TypeVar("T")
 SLOT_BYTES_MAX: Final = 1 << 20
 REACHED_BYTES_MAX: Final = 32 << 20
 """Larger data is taken to come from the import, unless the program is known to have put it there."""
 CHANGED_BYTES_MAX: Final = 1 << 30
+RETRIES_MAX: Final = 4
 _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
 _DETAILED_DATA: Final = (
     *("numpy", "pandas", "scipy.sparse", "sklearn", "polars", "pyarrow.lib", "functools", "operator", "string"),
@@ -151,6 +156,7 @@ class ModuleDescription:
         self._displaced: dict[SlotPath, type] = {}
         self._reached: set[SlotPath] = set()
         self._seen_empty: set[SlotPath] = set()  # the reached attributes that were empty at some submit
+        self._warned: set[str] = set()
         self._state: ModuleState | None = None
 
     @property
@@ -570,28 +576,39 @@ class ModuleDescription:
     # -- pickling -----------------------------------------------------------------------------------------------------
     def _add_pickle(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool = False) -> None:
         """Complete a slot with the pickle of its value, or with a placeholder, and track the value for changes."""
+        may_race = entry.reached and has_other_threads()
+        filled = entry.slots[path] = self._fill(entry, path, value, slot, by_value)
+        if not _is_complete(filled):
+            entry.code.append(value)  # a runner may keep its own, whose functions the pickler has not met
+        if is_mock(value):
+            with suppress(Exception):
+                entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
+        elif not is_frozen(value) and filled.action is not Action.KEEP and not _is_mapped(value):
+            self._track_content(entry, value, filled, _is_complete(filled))
+            if may_race and filled.action is not Action.TOO_BIG and len(filled.data) <= REACHED_BYTES_MAX:
+                entry.slots[path] = self._fill(entry, path, value, slot, by_value)
+
+    def _fill(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
+        """Return the slot with the pickle of its value, or with a placeholder."""
         try:
-            slot = self._dump(entry, path, value, slot, by_value)
+            slot = _retry_if_changed(entry, lambda: self._dump(entry, path, value, slot, by_value))
         except TooBig:
             slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
         except Exception as error:
             subject = ".".join(map(str, (self.name, *entry.path)))
             slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
-        is_complete = slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
+            if entry.reached and is_being_changed(error) and subject not in self._warned:
+                self._warned.add(subject)
+                warn(f"the content of {subject}", "another thread keeps changing it")
         is_object = not is_frozen(value) and type(value) not in (*CONTAINERS, Evaluated)
         may_not_load = path == entry.path and is_object and entry.detailed
-        if self.own is not None and (not is_complete or may_not_load):
+        if self.own is not None and (not _is_complete(slot) or may_not_load):
             lazy = slot.lazy or own_modules.assigns(entry.path if path[-1] == "__dict__" else path)
             lazy |= path[0] not in self.own.defined and bool(self.own.users_of("globals"))
             peers = self.own.peers_of(entry.path)
             is_settings = type(value).__name__.endswith("Namespace") and not peers  # only its open files are missing
             slot = slot._replace(lazy=lazy and not is_settings, peers=peers)
-        entry.slots[path] = slot
-        if is_mock(value):
-            with suppress(Exception):
-                entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
-        elif not is_frozen(value) and slot.action is not Action.KEEP and not _is_mapped(value):
-            self._track_content(entry, value, slot, is_complete)
+        return slot
 
     def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
         """Compare data at each submit. Of what is costly to compare, check only the length or the attributes then."""
@@ -601,7 +618,7 @@ class ModuleDescription:
         is_array = type(value).__name__ == "ndarray"
         if slot.action is not Action.TOO_BIG and (entry.assigned or is_array or len(slot.data) <= REACHED_BYTES_MAX):
             with suppress(Exception):
-                taken = self._variables.snapshot(value)
+                taken = _retry_if_changed(entry, lambda: self._snapshot(entry, value))
                 size_bytes = len(taken.data if isinstance(taken, PickleSnapshot) else slot.data)  # without arrays
                 is_cheap = is_complete and size_bytes <= SLOT_BYTES_MAX and _is_data(value, True)
                 if entry.assigned or is_cheap or not taken.big:
@@ -612,6 +629,15 @@ class ModuleDescription:
             entry.detector.add_length(value)
         elif _is_data(value, False):
             entry.detector.add_mapping(value if type(value) is dict else own_attributes(value))
+
+    def _snapshot(self, entry: Entry, value: Any) -> Snapshot:
+        """Record the state of data, without running the queries in it."""
+        if not any(is_query_class(one) for one in entry.code):
+            return self._variables.snapshot(value)
+        override = functools.partial(_withhold_resource, self._variables)
+        return PickleSnapshot(
+            value, lambda data, keep: Pickler(FINGERPRINT, keep=keep, lenient=True, override=override).dumps(data)
+        )
 
     def _siblings(self, entry: Entry) -> set[int]:
         """Return the ids of the objects that the module makes on first use together with this one, as `fig, ax`."""
@@ -700,6 +726,21 @@ def _is_small_and_flat(value: Any) -> bool:
     return PLAIN.issuperset(map(type, items)) and sum(map(sys.getsizeof, items)) <= LIGHT_BYTES_MAX
 
 
+def _is_complete(slot: Slot) -> bool:
+    return slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
+
+
+def _retry_if_changed(entry: Entry, read: Callable[[], T]) -> T:
+    """Call `read` again if another thread resizes a container meanwhile, provided that a task needs the entry."""
+    for _ in range(RETRIES_MAX if entry.reached else 0):
+        try:
+            return read()
+        except RuntimeError as error:
+            if not is_being_changed(error):
+                raise
+    return read()
+
+
 def _is_data(value: Any, detailed: bool) -> bool:
     """Return whether a value is described by its content."""
     kind = type(value)
@@ -709,8 +750,8 @@ def _is_data(value: Any, detailed: bool) -> bool:
         return type(owner) is types.ModuleType or (detailed and _is_data(owner, False))
     if kind in (types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias) or module == "typing":
         return False
-    if issubclass(kind, getattr(sys.modules.get("django.db.models.query"), "QuerySet", ())):
-        return False  # pickling would run the query
+    if is_query_class(kind):
+        return False
     if module in _DATA_MODULES or is_frozen(value) or is_defined_by_program(kind):
         return True
     return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and not _is_mapped(value)
@@ -744,6 +785,9 @@ def _withhold_resource(variables: Variables, pickler: Pickler, value: Any) -> An
     stays = package in ("multiprocessing", "zcluster", "logging")
     if stays and not isinstance(value, (Contents, Evaluated, Reference, logger)):
         return Unavailable, (f"a {type(value).__name__} of {package} is not available here. {REMEDY}",)
+    if is_query_class(type(value)):
+        pickler.code.append(type(value))
+        return pickler.reduce(value) if pickler.name_of(value) else reduce_to_dictionary(value)
     inheritance = variables.inheritance
     if inheritance is not None and _is_mapped(value) and inheritance.is_opaque(value):
         inheritance.keep(value, opaque=True)

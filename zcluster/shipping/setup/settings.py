@@ -99,6 +99,8 @@ def _write_django(conf: Any, value: tuple[dict[str, Any] | None, bool]) -> None:
     given, ready = value
     if given is not None and not conf.settings.configured:
         conf.settings.configure(**given)
+        # The module that made this call in the program makes it again at its import, which Django would refuse.
+        vars(conf.settings)["configure"] = lambda *_, **__: None
     if ready:
         importlib.import_module("django").setup()
 

@@ -1,0 +1,87 @@
+"""A change that another thread makes in the middle of a submit reaches the next task."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.tasks.test_program import script
+
+# Pickling an `Interrupter` waits for another thread to change the entry before it, which is written already.
+TRAP = """
+from concurrent.futures import ThreadPoolExecutor
+other = ThreadPoolExecutor(1)
+other.submit(int).result()
+due = []
+class Interrupter:
+    __slots__ = ()
+    def __reduce__(self):
+        if due: other.submit(due.pop(0)).result()
+        return Interrupter, ()
+"""
+DEFINITIONS = """
+import trap
+table = {"rate": 0, "last": trap.Interrupter()}
+class Rates:
+    table = {"rate": 0, "last": trap.Interrupter()}
+def in_global(): return table
+def in_class(): return Rates.table
+"""
+
+
+def write_modules(directory: Path) -> None:
+    (directory / "site-packages").mkdir()
+    (directory / "site-packages/trap.py").write_text(TRAP)
+    (directory / "shop.py").write_text(DEFINITIONS)
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        DEFINITIONS,
+        "from shop import in_class, in_global",
+        "from shop import in_class, table\nin_global = lambda: table",
+    ],
+    ids=["script", "module", "imported"],
+)
+def test_a_change_during_any_pickle_is_not_lost(tmp_path: Path, head: str) -> None:
+    write_modules(tmp_path)
+    text = f"""
+sys.path.append("site-packages")
+{head}
+def main():
+    import trap
+    for function in (in_global, in_class):
+        def change(): function()["rate"] += 1
+        for earlier_pickles in range(20):
+            change()
+            trap.due.extend([int] * earlier_pickles + [change])
+            run(function)
+            trap.due.clear()
+            assert run(function)["rate"] == function()["rate"], (function, earlier_pickles)
+if __name__ == "__main__": main()
+"""
+    script(tmp_path, text)
+
+
+def test_data_that_is_resized_during_its_pickle_is_read_again_or_reported(tmp_path: Path) -> None:
+    write_modules(tmp_path)
+    text = """
+        sys.path.append("site-packages")
+        import warnings
+        from shop import in_global
+        def main():
+            import trap
+            inner = in_global()["last"] = {"first": trap.Interrupter(), "second": 0}
+            def grow(): inner[len(inner)] = 0
+            for earlier_pickles in range(20):
+                in_global()["rate"] += 1
+                trap.due[:] = [int] * earlier_pickles + [grow]
+                assert run(in_global)["rate"] == in_global()["rate"], earlier_pickles
+            trap.due[:] = [grow] * 1000
+            with warnings.catch_warnings(record=True) as caught: run(in_global)
+            assert "shop.table" in str(caught[0].message)
+        if __name__ == "__main__": main()
+    """
+    script(tmp_path, text)
