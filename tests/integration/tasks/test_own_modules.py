@@ -592,3 +592,75 @@ def test_classes_that_the_import_makes_without_a_name_exist_once(tmp_path: Path)
         def use(): return [kind.__name__ for kind in Base.__subclasses__()], Base.__subclasses__() == [*kinds.values()]
     """
     check(tmp_path, module, 'same(shop.use); shop.add("C"); same(shop.use)')
+
+
+def test_a_spy_keeps_its_records_name_and_kind(tmp_path: Path) -> None:
+    module = """
+        import asyncio, inspect
+        def price(): return 3
+        async def fetch(): return 4
+        def use(): return price(), price.__name__, inspect.iscoroutinefunction(fetch), asyncio.run(fetch())
+    """
+    text = """
+        real = shop.price
+        def record(): spy.returned.append(real()); return spy.returned[-1]
+        with mock.patch("shop.price", autospec=True, side_effect=record) as spy:
+            spy.returned = []
+            with mock.patch("shop.fetch", autospec=True, side_effect=shop.fetch):
+                assert run(shop.use) == (3, "price", True, 4)
+    """
+    check(tmp_path, module, text)
+
+
+def test_functions_that_a_library_calls_see_current_globals(tmp_path: Path) -> None:
+    module = """
+        import dataclasses, functools, sched
+        rate = 1
+        @dataclasses.dataclass
+        class Order:
+            price: int = dataclasses.field(default_factory=lambda: rate)
+        key = functools.cmp_to_key(lambda a, b: (a - b) * rate)
+        agenda = sched.scheduler()
+        agenda.enter(0, 0, lambda: rate)
+        def flip():
+            global rate
+            rate = -rate
+        def by_field(): return Order().price
+        def by_native_object(): return sorted([1, 2], key=key)
+        def by_inner_object(): return agenda.queue[0].action()
+    """
+    text = """
+        for function in (shop.by_field, shop.by_native_object, shop.by_inner_object):
+            for _ in range(3): same(function); shop.flip()
+    """
+    check(tmp_path, module, text)
+
+
+def test_a_global_is_not_compared_for_an_attribute_of_its_name(tmp_path: Path) -> None:
+    module = """
+        class Report: results = 1
+        class Row:
+            copies = 0
+            def __reduce__(self): Row.copies += 1; return Row, ()
+        results = []
+        def add(): results.append(Row()); return Row.copies
+        def work(): return Report.results
+    """
+    text = """
+        same(shop.work)
+        for _ in range(3): assert shop.add() == 0; same(shop.work)
+    """
+    check(tmp_path, module, text)
+
+
+def test_an_earlier_value_does_not_stand_in_for_one_that_cannot_be_sent(tmp_path: Path) -> None:
+    module = """
+        rows = None
+        def total(): return sum(rows)
+    """
+    text = """
+        put("rows", [1]); same(shop.total)
+        put("rows", (row for row in [2])); refused(shop.total, "generator")
+        put("rows", [3]); same(shop.total)
+    """
+    check(tmp_path, module, text)

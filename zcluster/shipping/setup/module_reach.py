@@ -9,6 +9,7 @@ module whose attributes the code looks up by computed names.
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 import types
@@ -22,8 +23,7 @@ from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.modules import goes_by_value, original_name
-from zcluster.shipping.pickling.rebuild import cell_content
-from zcluster.shipping.pickling.value_types import PLAIN, own_attributes
+from zcluster.shipping.pickling.value_types import CONTAINERS, PLAIN, own_attributes
 from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
 from zcluster.shipping.setup.own_modules import is_own_function
@@ -32,6 +32,10 @@ EVERY: Final = "<every>"
 _COMPUTES_ATTRIBUTES: Final = frozenset(("getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "getmembers"))
 _COMPUTES_GLOBALS: Final = frozenset(("globals", "eval", "exec"))
 _COMPUTES_MODULES: Final = frozenset(("import_module", "__import__", "resolve_name"))
+_FIELDS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_core_schema__")
+"""The attributes of a class in which libraries keep its default factories, validators and nested classes."""
+_INFRASTRUCTURE: Final = frozenset(("asyncio", "concurrent", "logging", "threading", "zcluster"))
+HELD_OBJECTS_MAX: Final = 2000
 
 
 class Reached:
@@ -95,7 +99,7 @@ class Reached:
             self.uses_libraries |= value.__module__ != "builtins"
         elif not is_mock(value):
             self.uses_libraries |= kind is not types.FunctionType or bool(value.__code__.co_names or value.__closure__)
-            self._todo += _functions_held_by(value)
+            self._todo += [type(value.__self__) if kind is types.MethodType else kind, *_code_held_by(value)]
         if kind is not GlobalName and not is_mock(value):
             self._todo += [layer for _, layer in layers_of(value)]
 
@@ -116,7 +120,7 @@ class Reached:
         self._todo += imported
         if not _COMPUTES_ATTRIBUTES.isdisjoint(names):
             self._whole.update(map(id, [*map(namespace.get, names), *imported]))
-        self._ask(module, names if _COMPUTES_GLOBALS.isdisjoint(names) else {EVERY})
+        self._ask(module, names - _namesakes(function, names) if _COMPUTES_GLOBALS.isdisjoint(names) else {EVERY})
         first, _, rest = function.__qualname__.partition(".")
         if "<" not in rest:
             self._ask(str(function.__module__), {first})
@@ -158,6 +162,7 @@ class Reached:
         self.detector.add_mapping(vars(described.owners[path]), described.values[path])
         for name in described.values[path]:
             self._take(described, (*path, name))
+        self._todo += _code_held_by([described.values[path].get(name) for name in _FIELDS])
 
     def _search(self, owner: Any) -> None:
         """Reach the attributes of a module or a library's class that any code has named so far."""
@@ -218,13 +223,41 @@ def _only_loads_pickles(function: types.FunctionType) -> bool:
     return function.__globals__ is vars(rebuild) or function is cloudpickle_internals.class_maker()
 
 
-def _functions_held_by(value: Any) -> list[Any]:
-    """Return the program's functions and classes that a library's function or object holds, alone or in a container."""
-    held = list(own_attributes(value).copy().values())
-    if type(value) is types.FunctionType:
-        held += [content for cell in value.__closure__ or () for content in cell_content(cell)]
-    elif type(value) is types.MethodType:
-        return [value.__func__, type(value.__self__)]
-    for container in [one for one in held if type(one) in (dict, list, tuple) and len(one) <= LONG_ENTRIES]:
-        held += container.copy().values() if type(container) is dict else container
-    return [type(value), *filter(is_own_function, held), *filter(is_defined_by_program, set(map(type, held)))]
+def _namesakes(function: types.FunctionType, names: set[str]) -> set[str]:
+    """Return the global containers whose names a function uses only for attributes, as in `self.results`."""
+    containers = {name for name in names if type(function.__globals__.get(name)) in CONTAINERS}
+    if not containers:
+        return containers
+    code = analyze(function.__code__)
+    text = " ".join(code.strings)
+    return {name for name in containers if name not in code.reads and name not in text}
+
+
+def _code_held_by(holder: Any) -> list[Any]:
+    """Return the program's functions and classes inside a library's function or object, searching breadth first."""
+    found = []
+    queue, seen = [holder], {id(holder)}
+    for value in queue:
+        if is_own_function(value) or (issubclass(type(value), type) and is_defined_by_program(value)):
+            found.append(value)
+        elif len(queue) < HELD_OBJECTS_MAX:
+            parts = {id(part): part for part in _parts_of(value) if type(part) not in PLAIN and id(part) not in seen}
+            seen.update(parts)
+            queue += parts.values()
+    return found
+
+
+def _parts_of(value: Any) -> list[Any]:
+    """Return the objects that a value refers to, unless they are bulk data or lead to the rest of the process."""
+    kind = type(value)
+    if kind is types.FunctionType:
+        return [vars(value), value.__closure__, value.__defaults__, value.__kwdefaults__]
+    if issubclass(kind, type | types.ModuleType | types.FrameType) or is_mock(value):
+        return []
+    if kind in (dict, list, set, tuple) and len(value) > LONG_ENTRIES:
+        return []
+    is_globals = kind is dict and "__builtins__" in value
+    is_infrastructure = str(kind.__module__).partition(".")[0] in _INFRASTRUCTURE
+    if is_globals or is_infrastructure:
+        return [kind, *filter(is_own_function, own_attributes(value).copy().values())]
+    return gc.get_referents(value)[:HELD_OBJECTS_MAX]
