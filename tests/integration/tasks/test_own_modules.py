@@ -570,6 +570,37 @@ def test_settings_are_current_by_whichever_way_a_call_meets_their_library(tmp_pa
     check(tmp_path, module, text)
 
 
+def test_a_class_that_both_sides_make_on_first_use_keeps_its_instances(tmp_path: Path) -> None:
+    module = """
+        import functools
+        made = None
+        def kind(rate):
+            global made
+            if made is None:
+                class Made:
+                    size = rate
+                    def get(self): return rate
+                made = Made
+            return made
+        @functools.cache
+        def instance(): return made()
+        def use(rate): return kind(rate).size, isinstance(instance(), made), instance().get()
+    """
+    check(tmp_path, module, "run(shop.use, 1); shop.use(2); same(shop.use, 3)")
+
+
+def test_data_that_the_script_names_is_current_in_a_library_s_callback(tmp_path: Path) -> None:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/hooks.py").write_text("known = []\ndef fire(): return known[0]()")
+    module = """
+        import sys; sys.path.append("site-packages")
+        import hooks
+        RATE = 1
+        hooks.known.append(lambda: RATE)
+    """
+    check(tmp_path, module, "for shop.RATE in (2, 3, 4): same(shop.hooks.fire)")
+
+
 def test_a_global_that_only_a_query_names_is_current(tmp_path: Path) -> None:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/frame.py").write_text(

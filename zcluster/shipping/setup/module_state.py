@@ -310,6 +310,9 @@ class ModuleApplier:
         ours = self._current(path)
         if slot.is_same_object(previous) and not is_unavailable(ours) and not is_empty(ours):
             return
+        is_class_made_here = issubclass(type(ours), type) and "<locals>" in slot.mark and path not in self._assignments
+        if is_class_made_here and len(path) == 1 and mark_of(ours) == slot.mark and self._claim(ours, slot):
+            return  # it may have instances, and other slots bring its attributes up to date
         for inner, layer in layers_of(self._original(path)):
             if mark_of(layer) == slot.mark and self._claim(layer, slot):
                 self._restore(path)
