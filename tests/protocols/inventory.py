@@ -101,7 +101,7 @@ LOCAL = _paths(
     tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
     shipping.program shipping.script shipping.selection shipping.setup.replay_plan
     shipping.setup.applying shipping.setup.preparation
-    shipping.setup.module_reach shipping.setup.module_reading
+    shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
     """

@@ -318,7 +318,7 @@ class ChangeDetector:
         return any(one is holder for one in self._holders)
 
     def unchanged(self) -> bool:
-        """Return whether nothing has changed, apart from big data: see `big_unchanged`."""
+        """Return whether nothing has changed, apart from big data: see `all_unchanged`."""
         try:
             for get, names, values in self._names:
                 if not all(map(is_, map(get, names, _absent), values)):
@@ -336,9 +336,6 @@ class ChangeDetector:
             return not self._keys or self.keys_unchanged()
         except Exception:  # another thread is changing the data, or it has become unpicklable
             return False
-
-    def big_unchanged(self) -> bool:
-        return all_unchanged(self.big)
 
     def all_unchanged(self) -> bool:
         return self.unchanged() and (not self.big or all_unchanged(self.big))

@@ -170,7 +170,7 @@ class Inheritance:
         changed = self._changed.setdefault(id(cls), set())
         changed |= now.keys() ^ before.keys()
         for name, (value, detector) in before.items():
-            if now.get(name) is not value or not (detector.unchanged() and detector.big_unchanged()):
+            if now.get(name) is not value or not detector.all_unchanged():
                 changed.add(name)
         return {name: now[name] for name in sorted(changed) if name in now}, sorted(changed - now.keys())
 

@@ -134,9 +134,9 @@ class Variable:
 
     def unchanged(self, with_big: bool) -> bool:
         """Return whether the definition is still current. Big data is compared only `with_big`."""
-        if self.outdated or not self.detector.unchanged():
+        if self.outdated:
             return False
-        return not with_big or self.detector.big_unchanged()
+        return self.detector.all_unchanged() if with_big else self.detector.unchanged()
 
 
 class Variables:

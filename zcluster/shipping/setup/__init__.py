@@ -6,7 +6,8 @@ neither, so the program describes it. Most modules here have a half for the clie
     preparation, applying  collect the next four in the client, and apply them in order in a runner
       own_modules          the code of the program's own modules
       module_state         the attributes of modules, as a runner applies them
-        module_reading     describing them in the program
+        module_reading     choosing them in the program, and noticing their changes
+        module_values      describing the value of each
         module_reach       which of them a call reaches, and must compare
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
         top_level          what the top of the script did with modules, read from its source

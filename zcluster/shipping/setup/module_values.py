@@ -1,0 +1,526 @@
+"""Describe the value of one attribute of a module as slots. `module_reading` chooses the attributes.
+
+value                                         slot
+a function or class under its own name        none; but its `__code__`, if the module's file has no such code
+something that can be imported                its name
+data: plain values, containers, own objects   its content, up to SLOT_BYTES_MAX
+any other object, such as a connection        its mark, by which a runner recognizes its own
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import itertools
+import marshal
+import sys
+import types
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from zcluster.shipping.definitions import UNNAMED, GlobalName
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
+from zcluster.shipping.globals.reach import track_code, track_names
+from zcluster.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
+from zcluster.shipping.pickling.bytecode import uses
+from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.mocks import is_mock
+from zcluster.shipping.pickling.modules import is_importable, original_name
+from zcluster.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
+from zcluster.shipping.pickling.placeholders import REMEDY, Unavailable, warn
+from zcluster.shipping.pickling.plain import Evaluated, TooBig, has_other_threads, is_being_changed, plain_pickle
+from zcluster.shipping.pickling.rebuild import Reference, cell_content, make_lasting, original
+from zcluster.shipping.pickling.special_types import reduce_to_dictionary
+from zcluster.shipping.pickling.value_types import (
+    ABSENT,
+    CONTAINERS,
+    PLAIN,
+    is_frozen,
+    is_plain_instance,
+    is_query_class,
+    own_attributes,
+)
+from zcluster.shipping.script import GENERATORS
+from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.module_state import (
+    LAYERS_MAX,
+    MOCK,
+    WRAPPERS,
+    Action,
+    Slot,
+    SlotPath,
+    is_defined_by_script,
+    layers_of,
+    length_of,
+    mark_of,
+    value_at,
+)
+from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
+
+T = TypeVar("T")
+SLOT_BYTES_MAX: Final = 1 << 20
+REACHED_BYTES_MAX: Final = 32 << 20
+"""Larger data is taken to come from the import, unless the program is known to have put it there."""
+CHANGED_BYTES_MAX: Final = 1 << 30
+RETRIES_MAX: Final = 4
+_DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
+_DETAILED_DATA: Final = (
+    *("numpy", "pandas", "scipy.sparse", "sklearn", "polars", "pyarrow.lib", "functools", "operator", "string"),
+    *("decimal", "pathlib", "zoneinfo", "ipaddress", "urllib.parse", "textwrap"),
+)
+"""The packages whose objects are data if they are detailed. Pickling other libraries' objects may have effects."""
+serials: Final = itertools.count(1)
+
+
+class Entry:
+    """One attribute, as it was when it was read.
+
+    Attributes:
+        detector: for the changes inside the value that each submit looks for, if its function reaches the attribute.
+        rare: for those that are too costly for that.
+        code: see `Pickler.code`.
+        reads: the globals of the script that the slots refer to.
+        proven: the value is known not to come from the import.
+    """
+
+    def __init__(self, path: SlotPath, value: Any, serial: int) -> None:
+        self.path = path
+        self.value = value
+        self.serial = serial
+        self.slots: dict[SlotPath, Slot] = {}
+        self.detector = ChangeDetector()
+        self.rare = ChangeDetector()
+        self.code: list[Any] = []
+        self.opened: list[Any] = []  # the functions whose parts have slots
+        self.reads: list[GlobalName] = []
+        self.assigned = self.reached = self.proven = self.outdated = False
+
+    @property
+    def detailed(self) -> bool:
+        return self.reached or self.assigned or self.proven
+
+
+class ValueReader:
+    """Fills the entries of one module. The arguments are those of its `ModuleDescription`.
+
+    Attributes:
+        setup: see `ModuleState`.
+    """
+
+    def __init__(self, name: str, own: OwnModule | None, variables: Variables, owners: dict[SlotPath, Any]) -> None:
+        self.name = name
+        self.own = own
+        self.module = sys.modules[name]
+        self.owners = owners
+        self.setup = False
+        self._variables = variables
+        self._warned: set[str] = set()
+
+    def is_home(self, path: SlotPath, value: Any) -> bool:
+        """Return whether the value is a function or class that carries the name of this attribute."""
+        if type(value) is not types.FunctionType and not issubclass(type(value), type):
+            return False
+        owner = self.owners.get(path[:-1]) if len(path) > 1 else None
+        if owner is None:
+            return bool(value.__qualname__ == path[-1] and value.__module__ == self.name)
+        name = str(path[-1]).replace(f"_{owner.__name__}__", "__", 1)
+        return bool(value.__qualname__ == f"{owner.__qualname__}.{name}" and value.__module__ == owner.__module__)
+
+    def add_assigned(self, entry: Entry) -> None:
+        """Describe an attribute of a library, or of a library's object."""
+        path, value = entry.path, entry.value
+        if value is value_at(self.module, path):  # not a property that makes a new object each time
+            entry.detector.add_part(functools.partial(value_at, path=path), self.module, value)
+        if value is ABSENT:
+            entry.slots[path] = Slot(Action.DELETE, b"", True)
+        elif is_mock(value):
+            self._add_pickle(entry, path, value, Slot(Action.REPLACE, b"", True, MOCK))
+        elif original_name(value) == (self.name, ".".join(map(str, path))):
+            entry.slots[path] = Slot(Action.RESTORE, b"", True)
+        else:
+            in_place = type(value) in CONTAINERS and path[-1] not in self._variables.exports.assigned
+            self._add_pickle(entry, path, value, Slot(Action.REFILL if in_place else Action.REBIND, b"", True))
+
+    # -- values -------------------------------------------------------------------------------------------------------
+    def add(self, entry: Entry, path: SlotPath, value: Any) -> None:
+        """Add the slots for an attribute's value, or for a value inside it."""
+        assert self.own is not None
+        kind = type(value)
+        if kind in PLAIN and sys.getsizeof(value) < SLOT_BYTES_MAX:
+            entry.slots[path] = Slot(Action.REBIND, plain_pickle(value), entry.assigned)
+            return
+        mark = mark_of(value)
+        if not self.own.is_first(path, mark, value):
+            mark = ""
+        is_named = entry.path[-1] in self._variables.exports.mentioned
+        slot = Slot(
+            Action.KEEP, b"", entry.assigned, mark, id(value), entry.serial, reached=entry.reached, merges=is_named
+        )
+        if is_mock(value):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REPLACE, mark=MOCK))
+        elif issubclass(kind, type | types.ModuleType):
+            self._add_definition(entry, path, value, slot)
+        elif kind is types.FunctionType or kind in WRAPPERS:
+            self._add_function(entry, path, value, slot)
+        elif kind is object:
+            self._add_pickle(entry, path, value, slot)
+        elif is_data(value, entry.detailed):
+            self._add_data(entry, path, value, slot)
+        else:
+            self._add_object(entry, path, value, slot)
+
+    def _add_definition(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a class or a module."""
+        assert self.own is not None
+        entry.code.append(value)
+        if self.is_home(path, value):
+            if path[0] not in self.own.defined or not slot.mark:  # the module's file lacks it
+                self._add_pickle(entry, path, value, slot, by_value=True)
+            elif entry.proven:
+                entry.slots[path] = slot._replace(data=plain_pickle(Evaluated(original, self.name, value.__qualname__)))
+            if entry.reached:
+                self._add_bases(entry, value)
+        elif not isinstance(value, type):
+            self._add_pickle(entry, path, value, slot)
+        elif is_importable(value):
+            self._add_name(entry, path, value, slot)
+        elif is_defined_by_script(value) or own_modules.defines_class(value):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REPLACE))
+        elif entry.proven or (value.__module__ != self.name and is_defined_by_program(value)):
+            self._add_pickle(entry, path, value, slot)
+        else:
+            entry.slots[path] = slot
+
+    def _add_bases(self, entry: Entry, cls: type) -> None:
+        """Describe the bases of a class, which are still the old ones after a reload of their module."""
+        unnamed = [base for base in cls.__bases__ if original_name(base) is None]
+        for base in filter(is_importable, filter(own_modules.defines_class, cls.__bases__)):
+            entry.detector.add_importable(base)
+        if unnamed and all(map(own_modules.defines_class, unnamed)):
+            self._add_pickle(entry, (*entry.path, "__bases__"), cls.__bases__, Slot(Action.REPLACE, b"", False))
+
+    def _add_name(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a function or class that has a name of its own elsewhere."""
+        entry.code.append(value)
+        entry.slots[path] = Slot(Action.REPLACE, plain_pickle(value), entry.assigned, slot.mark, id(value))
+        entry.detector.add_importable(value)
+
+    def _add_function(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe a function, with the decorators or the descriptor around it."""
+        assert self.own is not None
+        layers = dict(layers_of(value, ()))
+        functions = [layer for layer in layers.values() if type(layer) is types.FunctionType]
+        is_home = any(self.is_home(entry.path, function) for function in functions)
+        if not is_home and type(value) not in (staticmethod, classmethod) and is_importable(value):
+            self._add_name(entry, path, value, slot)
+            return
+        is_anonymous = all("<" in function.__qualname__ for function in functions)
+        if any(map(is_defined_by_script, functions)) or not (is_home or is_anonymous):
+            # A runner's equal function may be the one under the original name, which other slots change.
+            is_copy = entry.proven or any(is_own_function(one) and one.__module__ != self.name for one in functions)
+            action = Action.REPLACE if is_copy else Action.REBIND
+            self._add_pickle(entry, path, value, slot._replace(action=action), by_value=True)
+            return
+        is_as_written = is_home and all(map(self.own.has_code, functions))
+        is_foreign = not is_home and any(map(is_own_function, functions))
+        if entry.proven or not slot.mark or (not is_as_written and (entry.detailed or is_foreign or self.own.outdated)):
+            self._add_pickle(entry, path, value, slot, by_value=True)
+        else:
+            entry.slots[path] = slot
+        self._add_layers(entry, path, layers)
+
+    def _add_layers(self, entry: Entry, path: SlotPath, layers: dict[SlotPath, Any]) -> None:
+        is_new = {inner: all(layer is not seen for seen in entry.opened) for inner, layer in layers.items()}
+        entry.opened += layers.values()
+        for inner, layer in layers.items():
+            entry.code.append(layer)
+            is_elsewhere = is_own_function(layer) and is_importable(layer) and not self.is_home(entry.path, layer)
+            if is_own_function(layer) and is_new[inner] and not is_elsewhere and len(path) < LAYERS_MAX:
+                self._add_parts(entry, (*path, *inner), layer)
+
+    def _add_parts(self, entry: Entry, path: SlotPath, function: types.FunctionType) -> None:
+        """Describe the code, defaults, cells and attributes of a function, which a runner changes in place."""
+        assert self.own is not None
+        entry.detector.add_function(function)
+        if entry.proven or not self.own.has_code(function) or function.__name__ == "<lambda>":
+            code = plain_pickle(Evaluated(marshal.loads, marshal.dumps(function.__code__, 2)))
+            entry.slots[*path, "__code__"] = Slot(Action.REPLACE, code, False)
+        for name in ("__defaults__", "__kwdefaults__") if entry.detailed else ():
+            defaults = getattr(function, name)
+            if defaults is None:
+                entry.slots[*path, name] = Slot(Action.REBIND, plain_pickle(None), False)
+            elif all(is_data(one, False) for one in (defaults.values() if type(defaults) is dict else defaults)):
+                self._add_pickle(entry, (*path, name), defaults, Slot(Action.REBIND, b"", False, lazy=True))
+        parts: dict[str | int, Any] = {name: one for name, one in vars(function).items() if name[:2] != "__"}
+        for number, cell in enumerate(function.__closure__ or ()):
+            parts.update((number, content) for content in cell_content(cell))
+        for step, value in parts.items():
+            is_flag = type(value) is bool and isinstance(step, int) and uses(function.__code__, "STORE_DEREF")
+            is_registry = type(value) in CONTAINERS and function.__globals__ is vars(self.module)
+            if value is self.owners.get(entry.path[:-1]) or any(value is seen for seen in entry.opened) or is_flag:
+                continue
+            if entry.detailed or is_registry or (type(value) in PLAIN and isinstance(step, str)):
+                self.add(entry, (*path, step), value)
+
+    def _add_data(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe data, which a runner fills into the object of its own import if that may be the same."""
+        assert self.own is not None
+        is_exported = self._variables.exports.name_of(value) == (self.name, *path)
+        kind = type(value)
+        has_class = is_importable(kind) or (kind.__module__ == self.name and not own_modules.defines_class(kind))
+        if (
+            is_exported
+            and has_class
+            and is_plain_instance(value)
+            and not is_frozen(value)
+            and is_defined_by_program(kind)
+        ):
+            # The object comes before its content, which may refer to it.
+            empty = Evaluated(object.__new__, type(value))
+            self._add_pickle(entry, path, empty, slot)
+            content = slot._replace(action=Action.REFILL, mark=mark_of({}))
+            self._add_pickle(entry, (*path, "__dict__"), vars(value), content)
+            entry.detector.add_part(type, value, type(value))
+            entry.detector.add_part(vars, value, vars(value))
+            return
+        in_place = slot.mark and not is_frozen(value) and not entry.assigned and path[0] not in self.own.rebound
+        self._add_pickle(entry, path, value, slot._replace(action=Action.REFILL if in_place else Action.REBIND))
+
+    def _add_object(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
+        """Describe an object of a library. It is pickled only if the program may have put it there or changed it."""
+        assert self.own is not None
+        is_attribute = path == entry.path
+        attributes = own_attributes(value)
+        if issubclass(type(value), io.IOBase) and not entry.proven and not entry.assigned:
+            return  # such as `sys.stdout`, which has another class in a notebook or a test
+        if type(value).__name__ in GENERATORS and not entry.assigned and self.own.is_made_on_first_use(path):
+            return  # so that each runner draws its own numbers
+        if not slot.mark or (is_attribute and (entry.assigned or path[0] in self.own.rebound)):
+            self._add_pickle(entry, path, value, slot._replace(action=Action.REBIND))
+        elif is_attribute and (entry.proven or (entry.reached and self.own.starts_empty(path))):
+            self._add_pickle(entry, path, value, slot)
+        else:
+            is_set_up = self.setup and len(path) == 1 and type(value).__name__ not in GENERATORS
+            if is_set_up and type(value).__module__ != "typing":
+                self._add_pickle(entry, path, value, slot._replace(action=Action.REFILL))
+            if path not in entry.slots or b"Unavailable" in entry.slots[path].data:
+                entry.slots[path] = slot._replace(lazy=entry.reached and own_modules.assigns(path))
+        if entry.reached:
+            self._add_layers(entry, path, dict(layers_of(value)))
+            entry.detector.add_length(attributes)
+            for name, patch in attributes.copy().items():
+                if is_mock(patch) or (is_own_function(patch) and callable(getattr(type(value), name, None))):
+                    entry.detector.add_part(attributes.get, name, patch)
+                    self.add(entry, (*path, name), patch)
+
+    # -- pickling -----------------------------------------------------------------------------------------------------
+    def _add_pickle(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool = False) -> None:
+        """Complete a slot with the pickle of its value, or with a placeholder, and track the value for changes."""
+        may_race = entry.reached and has_other_threads()
+        filled = entry.slots[path] = self._fill(entry, path, value, slot, by_value)
+        if not _is_complete(filled):
+            entry.code.append(value)  # a runner may keep its own, whose functions the pickler has not met
+        if is_mock(value):
+            with suppress(Exception):
+                entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
+        elif not is_frozen(value) and filled.action is not Action.KEEP and not _is_mapped(value):
+            self._track_content(entry, value, filled, _is_complete(filled))
+            if may_race and filled.action is not Action.TOO_BIG and len(filled.data) <= REACHED_BYTES_MAX:
+                entry.slots[path] = self._fill(entry, path, value, slot, by_value)
+
+    def _fill(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
+        """Return the slot with the pickle of its value, or with a placeholder."""
+        try:
+            slot = _retry_if_changed(entry, lambda: self._dump(entry, path, value, slot, by_value))
+        except TooBig:
+            slot = slot._replace(action=Action.TOO_BIG, data=plain_pickle(length_of(value)))
+        except Exception as error:
+            subject = ".".join(map(str, (self.name, *entry.path)))
+            slot = slot._replace(data=plain_pickle(Unavailable(f"{subject} is not available here: {error}. {REMEDY}")))
+            if entry.reached and is_being_changed(error) and subject not in self._warned:
+                self._warned.add(subject)
+                warn(f"the content of {subject}", "another thread keeps changing it")
+        is_object = not is_frozen(value) and type(value) not in (*CONTAINERS, Evaluated)
+        may_not_load = path == entry.path and is_object and entry.detailed
+        if self.own is not None and (not _is_complete(slot) or may_not_load):
+            lazy = slot.lazy or own_modules.assigns(entry.path if path[-1] == "__dict__" else path)
+            lazy |= path[0] not in self.own.defined and bool(self.own.users_of("globals"))
+            peers = self.own.peers_of(entry.path)
+            is_settings = type(value).__name__.endswith("Namespace") and not peers  # only its open files are missing
+            slot = slot._replace(lazy=lazy and not is_settings, peers=peers)
+        return slot
+
+    def _track_content(self, entry: Entry, value: Any, slot: Slot, is_complete: bool) -> None:
+        """Compare data at each submit. Of what is costly to compare, check only the length or the attributes then."""
+        if type(value) is dict and len(value) <= LONG_ENTRIES and all(map(is_frozen, [*value, *value.values()])):
+            entry.detector.add_mapping(value)
+            return
+        is_array = type(value).__name__ == "ndarray"
+        if slot.action is not Action.TOO_BIG and (entry.assigned or is_array or len(slot.data) <= REACHED_BYTES_MAX):
+            with suppress(Exception):
+                taken = _retry_if_changed(entry, lambda: self._snapshot(entry, value))
+                size_bytes = len(taken.data if isinstance(taken, PickleSnapshot) else slot.data)  # without arrays
+                is_cheap = is_complete and size_bytes <= SLOT_BYTES_MAX and is_data(value, True)
+                if entry.assigned or is_cheap or not taken.big:
+                    entry.detector.add_snapshot(taken)
+                    return
+                entry.rare.add_snapshot(taken)
+        if type(value) in CONTAINERS and (type(value) is not dict or len(value) > LONG_ENTRIES):
+            entry.detector.add_length(value)
+        elif is_data(value, False):
+            entry.detector.add_mapping(value if type(value) is dict else own_attributes(value))
+
+    def _snapshot(self, entry: Entry, value: Any) -> Snapshot:
+        """Record the state of data, without running the queries in it."""
+        if not any(is_query_class(one) for one in entry.code):
+            return self._variables.snapshot(value)
+        override = functools.partial(_withhold_resource, self._variables)
+        return PickleSnapshot(
+            value, lambda data, keep: Pickler(FINGERPRINT, keep=keep, lenient=True, override=override).dumps(data)
+        )
+
+    def _siblings(self, entry: Entry) -> set[int]:
+        """Return the ids of the objects that the module makes on first use together with this one, as `fig, ax`."""
+        if self.own is None or entry.assigned or entry.path[0] not in self.own.rebound:
+            return set()
+        makers = [user for user in self.own.users_of(entry.path[0]) if user.stores & user.tested]
+        values = [
+            vars(self.module).get(name) for maker in makers if entry.path[0] in maker.stores for name in maker.stores
+        ]
+        return {id(value) for value in values if value is not entry.value and not is_frozen(value)}
+
+    def _limit(self, entry: Entry) -> int:
+        if entry.assigned or self.own is None:
+            return CHANGED_BYTES_MAX
+        is_inherited = self._variables.inheritance is not None and not self.own.has_changed(entry.path, entry.value)
+        if not self.setup and (is_inherited or not entry.reached):
+            return SLOT_BYTES_MAX
+        if entry.proven or self.own.starts_empty(entry.path):
+            return CHANGED_BYTES_MAX
+        return REACHED_BYTES_MAX if entry.reached else SLOT_BYTES_MAX
+
+    def _dump(self, entry: Entry, path: SlotPath, value: Any, slot: Slot, by_value: bool) -> Slot:
+        """Return the slot with its data. A value that has another name is sent as a reference to that."""
+        variables = self._variables
+        is_from_program = entry.assigned or (entry.proven and self.own is not None and path[0] not in self.own.rebound)
+        name = None if is_frozen(value) and type(value) is not object else variables.exports.name_of(value)
+        if name is None and (is_defined_by_script(value) or (is_from_program and not is_frozen(value))):
+            name = variables.name_of(value)
+        is_alias = name not in (None, (self.name, *path)) and not (slot.action is Action.REFILL and entry.assigned)
+        if not is_alias and _is_small_and_flat(value):  # the commonest data, for which a `Pickler` is slow to make
+            entry.code.append(type(value))
+            return slot._replace(data=plain_pickle(value))
+        by_value = by_value or (type(value) is types.FunctionType and original_name(value) is None)
+        root = Contents(value) if type(value) in CONTAINERS else value
+        is_named = issubclass(type(value), type | types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
+        is_inherited = variables.inheritance is not None and variables.inheritance.surveying
+        pickler = Pickler(
+            GLOBAL,
+            variables.names,
+            root=Root(UNNAMED, 1, root) if by_value or not is_named else None,
+            lenient=True,
+            bytes_max=self._limit(entry),
+            inheritance=variables.inheritance,
+            find_name=functools.partial(_name_in_slot, variables, entry.assigned, self._siblings(entry)),
+            override=functools.partial(_withhold_resource, variables) if is_inherited or not is_from_program else None,
+        )
+        if type(value).__name__ == "ndarray" and id(value.base) in self._siblings(entry):
+            raise ValueError("its copy would no longer be a view of another global")
+        if name is not None and is_alias:
+            pickler.refer(name)
+            # A runner may replace the other object when its content changes, so each reading counts as a new one.
+            action = Action.KEEP if slot.action is Action.KEEP else Action.REPLACE
+            slot = slot._replace(action=action, data=plain_pickle(Reference(name)), serial=next(serials))
+        else:
+            slot = slot._replace(data=pickler.dumps(root))
+        entry.reads += pickler.reads
+        entry.code += pickler.code
+        track_names(entry.detector, pickler)
+        held, _ = track_code(entry.detector, pickler)
+        if slot.action is not Action.KEEP:
+            for part in held:
+                if not is_frozen(part) and is_data(part, False):
+                    self._track_content(entry, part, slot, True)
+        return slot
+
+
+def _is_small_and_flat(value: Any) -> bool:
+    """Return whether the value is a small container of plain values."""
+    if type(value) not in (dict, list, set, tuple) or len(value) > LONG_ENTRIES:
+        return False
+    items = [*value, *value.values()] if type(value) is dict else list(value)
+    return PLAIN.issuperset(map(type, items)) and sum(map(sys.getsizeof, items)) <= LIGHT_BYTES_MAX
+
+
+def _is_complete(slot: Slot) -> bool:
+    return slot.action is not Action.TOO_BIG and b"Unavailable" not in slot.data
+
+
+def _retry_if_changed(entry: Entry, read: Callable[[], T]) -> T:
+    """Call `read` again if another thread resizes a container meanwhile, provided that a task needs the entry."""
+    for _ in range(RETRIES_MAX if entry.reached else 0):
+        try:
+            return read()
+        except RuntimeError as error:
+            if not is_being_changed(error):
+                raise
+    return read()
+
+
+def is_data(value: Any, detailed: bool) -> bool:
+    """Return whether a value is described by its content."""
+    kind = type(value)
+    module = str(kind.__module__)
+    if kind is types.MethodType or kind is types.BuiltinMethodType:
+        owner = value.__self__
+        return type(owner) is types.ModuleType or (detailed and is_data(owner, False))
+    if kind in (types.MemberDescriptorType, types.GetSetDescriptorType, types.GenericAlias) or module == "typing":
+        return False
+    if is_query_class(kind):
+        return False
+    if module in _DATA_MODULES or is_frozen(value) or is_defined_by_program(kind):
+        return True
+    return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and not _is_mapped(value)
+
+
+def _is_mapped(value: Any) -> bool:
+    """Return whether the value is an array in memory that other processes may write."""
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", ())
+    memory = value
+    while issubclass(type(memory), array_type):
+        memory = memory.base
+    return (
+        memory is not value
+        and memory is not None
+        and type(memory) not in (bytes, bytearray)
+        and type(memory).__name__ != "PyCapsule"
+    )
+
+
+def _name_in_slot(variables: Variables, assigned: bool, siblings: set[int], value: Any) -> GlobalName | None:
+    """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
+    if id(value) in siblings:
+        raise ValueError("its copy would no longer share its parts with another global")
+    return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
+
+
+def _withhold_resource(variables: Variables, pickler: Pickler, value: Any) -> Any:
+    """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
+    package = str(type(value).__module__).partition(".")[0]
+    logger = getattr(sys.modules.get("logging"), "Logger", ())  # it is pickled by name; `logs` sends its handlers
+    stays = package in ("multiprocessing", "zcluster", "logging")
+    if stays and not isinstance(value, (Contents, Evaluated, Reference, logger)):
+        return Unavailable, (f"a {type(value).__name__} of {package} is not available here. {REMEDY}",)
+    if is_query_class(type(value)):
+        pickler.code.append(type(value))
+        return pickler.reduce(value) if pickler.name_of(value) else reduce_to_dictionary(value)
+    inheritance = variables.inheritance
+    if inheritance is not None and _is_mapped(value) and inheritance.is_opaque(value):
+        inheritance.keep(value, opaque=True)
+    reduced = pickler.reduce(value)
+    if type(getattr(type(value), "__del__", None)) is not types.FunctionType:
+        return reduced
+    if reduced is NotImplemented:
+        reduced = pickler.reduce_instance(value)
+    return reduced if isinstance(reduced, str) else (make_lasting, reduced[:2], *reduced[2:])
