@@ -4,6 +4,8 @@ A job whose queue was not chosen may lie in the wrong one: it was enqueued by na
 has changed its function's queue since. A job runner *adopts* such a job where it is, so its handles, data, parent and
 children need no change. For that it joins the queue as a *guest*, which claims no other jobs.
 
+Two modules may give one function different queues, such as one for each tenant. Neither adopts the other's jobs.
+
 A job runner is also a guest wherever another one runs a function whose `concurrency` it must keep; see `neighbours`.
 """
 
@@ -17,7 +19,7 @@ from zcluster.jobs import declarations, records
 from zcluster.jobs.calls import PAGE
 from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.overview import listing, live_runners, queue_names, stored_summary
-from zcluster.jobs.records import QueueKeys
+from zcluster.jobs.records import HOOK_PREFIX, QueueKeys, RunnerRecord
 
 SEARCH_S: Final = 2.0
 REST_PER_JOB_S: Final = 0.001
@@ -36,12 +38,16 @@ class Search:
 
     Args:
         specs: its functions, by name.
+        modules: the names of its modules.
         served: the queues that it serves anyway.
         directory: for marks of `presence`; empty if there are none.
     """
 
-    def __init__(self, specs: Mapping[str, JobSpec], served: Collection[str], directory: str) -> None:
+    def __init__(
+        self, specs: Mapping[str, JobSpec], modules: Collection[str], served: Collection[str], directory: str
+    ) -> None:
         self._specs = specs
+        self._modules = modules
         self._limited = {name for name, spec in specs.items() if spec.concurrency}
         self._served = served
         self._directory = directory
@@ -51,33 +57,46 @@ class Search:
         """Make the next search list the queues again."""
         self._findings.clear()
 
-    def queues_to_visit(self, now: float) -> Steps[set[str]]:
-        """Return the queues in which the job runner should be a guest. `now` is a monotonic time."""
-        wanted = set()
+    def queues_to_visit(self, now: float) -> Steps[dict[str, frozenset[str]]]:
+        """Return the queues to be a guest in, each with the functions to adopt. `now` is a monotonic time."""
+        wanted = {}
         for queue in (yield from queue_names()):
-            if queue not in self._served and (yield from self._needs_visit(QueueKeys(queue), now)):
-                wanted.add(queue)
+            if queue in self._served:
+                continue
+            keys = QueueKeys(queue)
+            runners = (yield from live_runners(keys, self._directory)).values()
+            if any(self._limited & runner.functions.keys() for runner in runners):
+                wanted[queue] = yield from self._adoptable_functions(queue)
+            elif stranded := (yield from self._stranded_functions(keys, runners, now)):
+                adoptable = yield from self._adoptable_functions(queue)
+                if stranded & (adoptable | self._limited):  # another guest claims only while this one watches
+                    wanted[queue] = adoptable
         return wanted
 
-    def _needs_visit(self, keys: QueueKeys, now: float) -> Steps[bool]:
-        runners = (yield from live_runners(keys, self._directory)).values()
-        if any(self._limited & runner.functions.keys() for runner in runners):
-            return True
+    def _adoptable_functions(self, queue: str) -> Steps[frozenset[str]]:
+        foreign = self._specs.keys() & (yield from declarations.placed_by_others(queue, self._modules))
+        if foreign:  # a hook's job may be about one of their failures
+            foreign.update(name for name in self._specs if name.startswith(HOOK_PREFIX))
+        return frozenset(self._specs.keys() - foreign)
+
+    def _stranded_functions(self, keys: QueueKeys, runners: Collection[RunnerRecord], now: float) -> Steps[set[str]]:
+        """Return the functions that have adoptable jobs or schedules in a queue, and no job runner there."""
         hosts = [runner for runner in runners if runner.functions and not runner.draining]
         unserved = set(self._specs).difference(*(host.functions for host in hosts))
         if not unserved:
-            return False
+            return set()
         found = yield from _scheduled_functions(keys)
         if not hosts or (yield from _has_unfinished_jobs(keys, unserved)):
             finding = self._findings.get(keys.queue)
             if finding is None or finding.until <= now:
                 finding = self._findings[keys.queue] = yield from _list_jobs(keys, now)
             found |= finding.functions
+        stranded = set()
         for function in found & unserved:
             declared = yield from declarations.load(function)
             if declared is None or declared.queue != keys.queue:  # or else newer code has moved the function there
-                return True
-        return False
+                stranded.add(function)
+        return stranded
 
 
 def _has_unfinished_jobs(keys: QueueKeys, functions: set[str]) -> Steps[bool]:

@@ -26,13 +26,16 @@ WRITES_MAX: Final = 4
 """In one transaction, which then has no more operations than that of a single job."""
 
 
-def store(specs: Collection[JobSpec], own: Container[str], parameters: Mapping[str, str]) -> Steps[None]:
+def store(
+    specs: Collection[JobSpec], own: Container[str], parameters: Mapping[str, str], modules: Collection[str] = ()
+) -> Steps[None]:
     """Store the declarations that have changed, and the parameters of stored schedules that lack them.
 
     Args:
         own: the functions that the job runner's modules define. An import may be an older copy, so it does not replace
             the declaration of a module that defines the function.
         parameters: by function, as in a JobRecord.
+        modules: those of the job runner.
     """
     while True:  # the next round repeats the writes whose comparison has failed
         stored = yield from listing(DECLARATIONS)
@@ -44,7 +47,12 @@ def store(specs: Collection[JobSpec], own: Container[str], parameters: Mapping[s
                 FORMAT, spec.queue, spec.priority, spec.hide_arguments, spec.keep, is_imported, parameters[spec.name]
             )
             old = records.DECLARATION.try_read(stored.get(key, b""))
-            if new != old and (old is None or old.imported or not is_imported):
+            if old is not None and is_imported and not old.imported:
+                new = old
+            by_queue = {} if old is None else dict(old.modules)
+            by_queue[spec.queue] = sorted({*by_queue.get(spec.queue, ()), *modules})
+            new = replace(new, modules=by_queue)
+            if new != old:
                 writes.append(Write(key, stored.get(key), records.encode(new)))
         writes += yield from _name_scheduled_arguments(own, parameters)
         outcomes = []
@@ -73,6 +81,16 @@ def load(function: str) -> Steps[Declaration | None]:
     """Return the stored declaration of a function, if it has one that this release can read."""
     value = yield from read(DECLARATIONS + function)
     return records.DECLARATION.try_read(value or b"")
+
+
+def placed_by_others(queue: str, modules: Collection[str]) -> Steps[set[str]]:
+    """Return the functions that have had this queue in other modules, but never in these."""
+    functions = set()
+    for key, value in (yield from listing(DECLARATIONS)).items():
+        declared = records.DECLARATION.try_read(value)
+        if declared is not None and declared.modules.get(queue) and set(modules).isdisjoint(declared.modules[queue]):
+            functions.add(key.removeprefix(DECLARATIONS))
+    return functions
 
 
 def find_spec(function: str, declared: Declaration | None, queues: Collection[str]) -> Steps[JobSpec | None]:

@@ -189,7 +189,7 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         hidden: those of its functions that have `hide_arguments`.
         level: see LEVEL.
         limited: those of its functions that have `concurrency`.
-        adopts: its functions, if it is a guest in this queue; see `adoption`. `functions` is then empty.
+        adopts: the functions that it may run as a guest in this queue; see `adoption`. A guest has no `functions`.
     """
 
     format: int
@@ -209,7 +209,12 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True):
-    """The options of a function for new jobs. `imported`: the job runner that stored them only imports it."""
+    """The options of a function for new jobs.
+
+    Attributes:
+        imported: the job runner that stored them only imports the function.
+        modules: queue -> the modules of all job runners in which that was ever the function's queue; see `adoption`.
+    """
 
     format: int
     queue: str
@@ -218,6 +223,7 @@ class Declaration(msgspec.Struct, frozen=True, array_like=True):
     keep: int
     imported: bool
     parameters: str = ""
+    modules: dict[str, list[str]] = {}
 
 
 def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:

@@ -148,7 +148,9 @@ class JobRunner:
         specs = {name: required_spec(function) for name, function in code.functions.items()}
         start_guest = partial(self._start_guest, code, skip_delays)
         names = {name: parameter_names(function) for name, function in code.functions.items()}
-        self._scout = Scout(client.kv, specs, code.own, names, self.queues, directory, self._board, start_guest)
+        self._scout = Scout(
+            client.kv, specs, code.modules, code.own, names, self.queues, directory, self._board, start_guest
+        )
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
         _started.add(self)
@@ -159,14 +161,14 @@ class JobRunner:
     def _loops(self) -> list[QueueLoop]:
         return [*self._served, *self._scout.guests.values()]
 
-    def _start_guest(self, code: Code, skip_delays: bool, name: str) -> QueueLoop:
+    def _start_guest(self, code: Code, skip_delays: bool, name: str, adopts: frozenset[str]) -> QueueLoop:
         """Start a loop in a queue that the job runner does not serve; see `adoption`."""
-        loop = self._new_loop(code, skip_delays, name)
+        loop = self._new_loop(code, skip_delays, name, adopts)
         self._requests.put("loop began")
         self._start_loop(loop)
         return loop
 
-    def _new_loop(self, code: Code, skip_delays: bool, name: str) -> QueueLoop:
+    def _new_loop(self, code: Code, skip_delays: bool, name: str, adopts: frozenset[str] = frozenset()) -> QueueLoop:
         """Build the scheduler, the launchers and the loop of the queue `name`."""
         specs = {name: required_spec(function) for name, function in code.functions.items()}
         identity = RunnerRecord(
@@ -180,7 +182,7 @@ class JobRunner:
             imported=frozenset(specs.keys() - code.own),
         )
         if name not in self.queues:
-            identity = replace(identity, functions={}, adopts=frozenset(specs))
+            identity = replace(identity, functions={}, adopts=adopts)
         if self._spec is None:
             specs = {function: _for_adapter(spec) for function, spec in specs.items()}
             operations_max = ADAPTER_OPERATIONS_MAX

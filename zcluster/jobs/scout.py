@@ -26,9 +26,9 @@ class Scout:
     """Call `run` in a thread of its own. The other methods are for any thread.
 
     Args:
-        specs, served, directory: as for a `Search`.
+        specs, modules, served, directory: as for a `Search`.
         own, parameters: as for `declarations.store`.
-        start_guest: starts a loop in a queue.
+        start_guest: starts a loop in a queue, which adopts the given functions.
 
     Attributes:
         guests: the loops that it has started, by queue. The dictionary is replaced, and never changed.
@@ -39,20 +39,23 @@ class Scout:
         self,
         kv: KV,
         specs: Mapping[str, JobSpec],
+        modules: Collection[str],
         own: Collection[str],
         parameters: Mapping[str, str],
         served: Collection[str],
         directory: str,
         board: Board,
-        start_guest: Callable[[str], QueueLoop],
+        start_guest: Callable[[str, frozenset[str]], QueueLoop],
     ) -> None:
         self.guests: dict[str, QueueLoop] = {}
         self.has_begun = self.is_stopped = False
         self._kv = kv
         self._undeclared = [spec for name, spec in specs.items() if not name.startswith(HOOK_PREFIX)]
+        self._adopted: dict[str, frozenset[str]] = {}  # the functions of each queue's latest guest
+        self._modules = modules
         self._own = own
         self._parameters = parameters
-        self._search = Search(specs, served, directory)
+        self._search = Search(specs, modules, served, directory)
         self._board = board
         self._start_guest = start_guest
         self._requests: queue.SimpleQueue[threading.Event | None] = queue.SimpleQueue()
@@ -93,17 +96,19 @@ class Scout:
         """Store the declarations, unless that is done. Jobs must also run in a store that has no room for them."""
         if self._undeclared:
             with suppress(*OUTAGES, TooLarge):
-                steps.run(self._kv, declarations.store(self._undeclared, self._own, self._parameters))
+                steps.run(self._kv, declarations.store(self._undeclared, self._own, self._parameters, self._modules))
                 self._undeclared = []
         self.has_begun = True
 
-    def _visit(self, wanted: set[str]) -> None:
-        """Start a guest in each of these queues that has none, and drain all other guests."""
+    def _visit(self, wanted: Mapping[str, frozenset[str]]) -> None:
+        """Start a guest in each of these queues that has none, and drain the guests that are no longer as wanted."""
         self.guests = {name: loop for name, loop in self.guests.items() if not loop.has_ended}
-        for name in sorted(wanted - self.guests.keys()):
+        for name in sorted(wanted.keys() - self.guests.keys()):
             if not self.is_stopped:
-                self.guests = self.guests | {name: self._start_guest(name)}
+                self._adopted[name] = wanted[name]
+                self.guests = self.guests | {name: self._start_guest(name, wanted[name])}
         for name, loop in self.guests.items():
-            if name not in wanted or self.is_stopped:  # a guest may have started just after the others were drained
+            is_outdated = wanted.get(name) != self._adopted[name]
+            if is_outdated or self.is_stopped:  # a guest may have started just after the others were drained
                 loop.drain()
         self._board.all_have_joined()

@@ -97,6 +97,8 @@ def test_the_declarations_of_format_1_open() -> None:
     store, keys = SampleStore(sample), records.QueueKeys("default")
     spec = run(store, declarations.find_spec("shop:send", run(store, declarations.load("shop:send")), []))
     assert (spec.queue, spec.priority, spec.hide_arguments, spec.keep) == ("mail", 7, True, 60 * 10**9)
+    assert run(store, declarations.placed_by_others("north", ["south_app"])) == {"shop:bill"}
+    assert not run(store, declarations.placed_by_others("mail", ["south_app"]))
     early = records.JOB.read("", sample[keys.jobs + "early"])
     assert (early.adoptable, early.lacks_priority, early.due_set) == (True, True, early.created)
     assert run(store, calls.info(Handle("default", "early", ""))).args == []
