@@ -257,6 +257,7 @@ class Program:
             and self._environment.unchanged()
             and (cached.detector is None or cached.detector.unchanged())
             and (not cached.big or self._big_unchanged(cached.big))
+            and self._cached.get(id(function)) is cached  # another thread may have read new settings meanwhile
         ):
             return cached.prepared
         return self._prepare_locked(function, options)
@@ -651,7 +652,7 @@ class Program:
             return self._widen(prepared, data, References(), False, Compared())
         key = (prepared.function.key, prepared.context.wire.key, *names)
         detector = self._cached_arguments.get(key)
-        if detector is not None and detector.all_unchanged():
+        if detector is not None and detector.all_unchanged() and self._cached_arguments.get(key) is detector:
             return prepared
         with _lock:
             compared = Compared(with_settings=not self._compares_settings(prepared))

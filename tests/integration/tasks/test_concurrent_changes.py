@@ -85,3 +85,31 @@ def test_data_that_is_resized_during_its_pickle_is_read_again_or_reported(tmp_pa
         if __name__ == "__main__": main()
     """
     script(tmp_path, text)
+
+
+def test_a_submit_waits_for_the_settings_that_another_thread_is_reading(tmp_path: Path) -> None:
+    text = """
+        import threading
+        from concurrent.futures import ThreadPoolExecutor
+        from zcluster.shipping.program import Program
+        from zcluster.shipping.setup import settings
+        def limit(): return sys.getrecursionlimit()
+        def main():
+            other, futures, has_decided = ThreadPoolExecutor(1), [], threading.Event()
+            def note_wait(frame, event, _):
+                if frame.f_code.co_name == Program._prepare_locked.__name__: has_decided.set()
+            def interrupt(frame, event, _):
+                if frame.f_code is settings.read.__code__ and not futures:
+                    futures.append(other.submit(runner.submit, limit))
+                    other.submit(has_decided.set)
+                    has_decided.wait()
+            other.submit(sys.setprofile, note_wait).result()
+            run(limit); run(limit)
+            sys.setrecursionlimit(1234)
+            sys.setprofile(interrupt)
+            assert run(limit) == 1234
+            sys.setprofile(None)
+            assert runner.call(*futures[0].result()) == 1234
+        if __name__ == "__main__": main()
+    """
+    script(tmp_path, text)

@@ -368,6 +368,7 @@ class SetupDescriber:
         called = {call.use.target.module.partition(".")[0] for call in (plan.calls.values() if plan else ())}
         if plan is None or "matplotlib" in called:
             requested.add("Matplotlib backend")
+        self._on_change()  # other threads must not compare an earlier call with the probes from here on
         self.probe.look(requested)
         self._interpreter_probe.look(requested)
         values = settings.read(requested).items()
