@@ -686,12 +686,12 @@ def test_a_global_is_not_compared_for_an_attribute_of_its_name(tmp_path: Path) -
 
 def test_an_earlier_value_does_not_stand_in_for_one_that_cannot_be_sent(tmp_path: Path) -> None:
     module = """
-        rows = None
+        rows = [0]
         def total(): return sum(rows)
     """
     text = """
-        put("rows", [1]); same(shop.total)
-        put("rows", (row for row in [2])); refused(shop.total, "generator")
-        put("rows", [3]); same(shop.total)
+        shop.rows = [1]; same(shop.total)
+        shop.rows = (row for row in [2]); refused(shop.total, "generator")
+        shop.rows = [3]; same(shop.total)
     """
     check(tmp_path, module, text)
