@@ -86,7 +86,6 @@ def test_commands_report_what_became_of_other_processes(cluster: zcluster.LocalC
     z("restart", "router", "n1.w1")
     assert cluster.status()["state"] == "healthy"
     assert "starts it again at once" in z("stop", "router").stderr
-    until(lambda: cluster.spec.created)
     z("stop", "n1")
     assert "its node is down" in z("restart", "n1.w1", code=6).stderr
     shutil.rmtree(cluster.spec.data_directory("n1"))

@@ -77,8 +77,8 @@ def hold(place: Path, name: str = "hold", lock: str = "") -> int:
     run = zcluster.current_job()
     with alone(place, lock or name):
         (place / f"{name}.pid").write_text(str(os.getpid()))
-        note(place, f"{name} {run.attempt}")
-        try:
+        try:  # a test may cancel the job as soon as it sees the note
+            note(place, f"{name} {run.attempt}")
             wait_for_file(place, "go")
         finally:
             (place / f"{name}.left").touch()

@@ -87,8 +87,8 @@ def wait_for(name):
 
 
 async def await_file(name):
-    note(f"{name}.runs")
     try:
+        note(f"{name}.runs")
         while not Path(name).exists():
             await asyncio.sleep(0.01)
     finally:
