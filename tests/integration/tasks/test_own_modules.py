@@ -695,3 +695,27 @@ def test_an_earlier_value_does_not_stand_in_for_one_that_cannot_be_sent(tmp_path
         shop.rows = [3]; same(shop.total)
     """
     check(tmp_path, module, text)
+
+
+def test_a_change_beside_a_random_generator_does_not_rewind_it(tmp_path: Path) -> None:
+    module = """
+        import random, numpy
+        class Simulation:
+            def __init__(self):
+                self.round, self.plain = 0, random.Random()
+                self.others = [numpy.random.default_rng(), numpy.random.RandomState()]
+                self.table = {"dice": (random.Random(),)}
+        simulation = Simulation()
+        def draw(): return [one.random() for one in (simulation.plain, *simulation.others, *simulation.table["dice"])]
+        def advance(): simulation.round += 1
+        def rounds(): return simulation.round
+        def start_over(): simulation.plain.seed(1)
+    """
+    text = """
+        numbers = set()
+        for _ in range(4): numbers.update(run(shop.draw)); shop.advance(); same(shop.rounds)
+        assert len(numbers) == 16, len(numbers)
+        shop.start_over()
+        assert run(shop.draw)[0] == shop.draw()[0]
+    """
+    check(tmp_path, module, text)

@@ -14,6 +14,7 @@ import _thread
 import collections
 import io
 import itertools
+import operator
 import types
 from contextlib import suppress
 from typing import Any, Final
@@ -31,6 +32,7 @@ from zcluster.shipping.pickling.value_types import (
 )
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
+_RANDOM_MODULES: Final = ("_random", "numpy.random.")
 _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
 
 
@@ -182,6 +184,34 @@ class _Merge:
         elif self._keep_ours:
             return ours
         return theirs
+
+
+def keep_generators(ours: Any, base: Any, theirs: Any, visited: set[int] | None = None) -> Any:
+    """Return `theirs` with the runner's random generators where the program's are unchanged. Modifies `theirs`.
+
+    For a value that is not merged. A copy of the program's generator would repeat the numbers that tasks have drawn.
+    """
+    kind = type(theirs)
+    if visited is None:
+        visited = set()
+    if kind in PLAIN or base is theirs or id(theirs) in visited or not (kind is type(ours) is type(base)):
+        return theirs
+    if any(str(cls.__module__).startswith(_RANDOM_MODULES) for cls in kind.__mro__):
+        return ours if alike(base, theirs) else theirs
+    visited.add(id(theirs))
+    if kind in _DICTIONARIES:
+        for key in list(theirs):
+            if is_frozen(key) and key in ours and key in base:
+                theirs[key] = keep_generators(ours[key], base[key], theirs[key], visited)
+    elif kind in (list, tuple):
+        items = list(map(keep_generators, ours, base, theirs, itertools.repeat(visited)))
+        if kind is list:
+            theirs[: len(items)] = items
+        elif any(map(operator.is_not, items, theirs)):
+            return (*items, *theirs[len(items) :])
+    elif is_plain_instance(theirs):
+        keep_generators(vars(ours), vars(base), vars(theirs), visited)
+    return theirs
 
 
 def refill(target: Any, source: Any) -> Any:

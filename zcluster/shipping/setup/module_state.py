@@ -341,7 +341,7 @@ class ModuleApplier:
         elif base is not ABSENT and (slot.merges or self.keep_ours or merging.alike(base, theirs)):
             theirs = merging.merge(ours, base, theirs, self.keep_ours)
         elif may_be_ours or (not _missing_part(theirs) and merging.alike(ours, theirs) and self._claim(ours, slot)):
-            theirs = merging.merge(ours, ours, theirs)
+            theirs = merging.merge(ours, ours, merging.keep_generators(ours, base, theirs))
         if theirs is not ours:
             in_place = may_be_ours and (slot.action is Action.REFILL or (is_same and bool(slot.address)))
             self._take(path, slot, theirs, in_place)
