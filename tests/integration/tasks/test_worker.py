@@ -382,6 +382,21 @@ def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(
     router.close()
 
 
+def test_each_announced_program_of_a_message_gets_a_runner(router: FakeRouter, processes: Processes) -> None:
+    worker = psutil.Process(processes.workers["n1.w1"].pid)
+    blob = Program.current().definition().blob
+
+    def descriptors_opened_for(*keys: bytes) -> int:
+        before = worker.num_fds()
+        router.say(p.WORK, p.Work(0, [p.Definition(key, blob) for key in keys]))
+        router.say(p.WHO, p.Who(2))
+        router.wait_for(p.REPORT)
+        return worker.num_fds() - before
+
+    for_one_runner = descriptors_opened_for(b"a")
+    assert descriptors_opened_for(b"b", b"c", b"d", b"e") > 2 * for_one_runner
+
+
 # -- batches ----------------------------------------------------------------------------------------------------------
 def give_together(router: FakeRouter, calls: list[tuple[int, Callable[..., Any], tuple[Any, ...]]]) -> None:
     """Several tasks in one message, as the router sends short ones."""

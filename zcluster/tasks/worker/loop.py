@@ -234,8 +234,9 @@ class Worker:
                 inbox.tasks[assignment.id] = Task(assignment, task_buffers)
         if self._exit_code is not None:  # the router sent these before it received LEAVE
             self._return_waiting_tasks()
-        elif work.definitions and not inbox.tasks:
-            self._runners.start_early(work.definitions[0])
+        elif not work.tasks and not inbox.tasks:
+            for program in work.definitions:
+                self._runners.start_early(program)
 
     def _on_recall(self, task_ids: list[p.TaskId]) -> None:
         """Return to the router those of the tasks that have not started."""
