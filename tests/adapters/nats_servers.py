@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -54,6 +55,19 @@ class NatsServers:
         process = self._processes.pop(number)
         process.kill()
         process.wait()
+
+    def stop(self, number: int) -> None:
+        """End a server in order, so that its peers know at once."""
+        process = self._processes.pop(number)
+        process.terminate()
+        process.wait()
+
+    def start_cut_off(self, number: int) -> None:
+        """Start a server of a cluster so that it takes clients, and has a route only to itself."""
+        path, (port,) = self._directory / f"{number}.conf", free_ports(1)
+        alone = f'cluster {{ name: test, listen: "127.0.0.1:{port}", routes: ["nats://127.0.0.1:{port}"] }}'
+        path.write_text(re.sub(r"(?m)^cluster .*", alone, path.read_text()))
+        self.start(number)
 
     def request(self, subject: str, request: dict[str, Any] | None = None) -> dict[str, Any]:
         """Send a request as another program would."""

@@ -305,6 +305,29 @@ def test_records_outlast_the_leader_of_three_servers(cluster: Path, tmp_path: Pa
             assert appending.result() == list(range(1, 300))
 
 
+def test_client_leaves_a_cut_off_server_and_names_it_as_missing(
+    cluster: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from zcluster.adapters.nats import connection
+
+    monkeypatch.setitem(connection._OPTIONS, "dont_randomize", True)  # each client begins with server 0
+    monkeypatch.setattr(connection, "RETRY_S", PATIENCE_S)  # the last attempt gets its answer
+    with NatsServers(tmp_path, 3) as servers:
+        with zcluster.connect(cluster, streams=servers.address) as client:
+            assert client.stream("orders").append(b"first", timeout=PATIENCE_S) == 0
+        servers.stop(0)
+        servers.start_cut_off(0)
+        with zcluster.connect(cluster, streams=f"{servers.address}?replicas=5") as client:
+            assert client.stream("orders").append(b"second", timeout=PATIENCE_S) == 1
+
+            def names_the_missing_servers() -> bool:
+                with pytest.raises(zcluster.NoQuorum) as refusal:
+                    client.stream("new").append(b"", timeout=1)
+                return "needs 5 running servers" in str(refusal.value)
+
+            until(names_the_missing_servers)  # at first, the cluster may still be electing a leader
+
+
 def test_close_ends_waiting_calls_and_the_thread(cluster: Path, servers: NatsServers) -> None:
     before = threads()
     client = zcluster.connect(cluster, streams=servers.address)

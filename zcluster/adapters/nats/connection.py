@@ -2,6 +2,9 @@
 
 nats-py needs an event loop, so the connection runs one in a thread of its own. `run` and `run_async` may be called
 from anywhere; the coroutines run only in that loop. nats-py reconnects by itself, to any server of the cluster.
+
+A server that is cut off from its peers still answers pings, so nats-py stays with it. The connection therefore moves on
+to the next server when the requests on one subject have not been served for LEAVE_S.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ CONNECT_S: Final = 10.0
 CLOSE_S: Final = 2.0
 ANSWER_S: Final = 2.0
 """A request has at least this long for its answer before it counts as lost."""
+LEAVE_S: Final = 1.5
 PONG_S: Final = 60
 RETRY_S: Final = 0.1
 _OPTIONS: Final[dict[str, Any]] = {
@@ -64,6 +68,8 @@ class Connection:
         self._calls: set[asyncio.Task[Any] | None] = set()
         self._signals: set[asyncio.Event] = set()
         self._pings: set[asyncio.Task[None]] = set()
+        self._unserved_since: dict[str, float] = {}  # by subject
+        self._leaving: asyncio.Task[None] | None = None
         self._closing = threading.RLock()  # the garbage collector may call `close` at any point
         self._forks = liveness.forks
         self._closed = False
@@ -133,6 +139,8 @@ class Connection:
             for call in filter(None, self._calls):
                 call.cancel()
             await asyncio.sleep(0.001)
+        while self._leaving is not None and self._leaving.cancel():
+            await asyncio.sleep(0.001)
         await _disconnect(self._client)
 
     async def _call(self, work: Work[T]) -> T:
@@ -146,9 +154,16 @@ class Connection:
         finally:
             self._calls.discard(asyncio.current_task())
 
-    async def _open(self) -> None:
-        """Try each server once. nats-py would try forever, as it does after it has lost a connection."""
-        failures: asyncio.Queue[Exception] = asyncio.Queue(len(self.address.targets))
+    async def _open(self, servers: list[str] | None = None) -> None:
+        """Try each server once. nats-py would try forever, as it does after it has lost a connection.
+
+        Args:
+            servers: URLs in the order in which to try them. The default is those of the address, in random order.
+        """
+        options = self._options
+        if servers is not None:
+            options = options | {"servers": servers, "dont_randomize": True}
+        failures: asyncio.Queue[Exception] = asyncio.Queue(len(options["servers"]))
         client = NatsClient()
 
         async def note(error: Exception) -> None:
@@ -159,7 +174,7 @@ class Connection:
             for event in self._signals:
                 event.set()
 
-        connecting = asyncio.ensure_future(client.connect(error_cb=note, disconnected_cb=signal_all, **self._options))
+        connecting = asyncio.ensure_future(client.connect(error_cb=note, disconnected_cb=signal_all, **options))
         give_up = monotonic() + CONNECT_S
         try:
             while not connecting.done() and not failures.full() and monotonic() < give_up:
@@ -185,10 +200,11 @@ class Connection:
 
     async def _connected(self) -> NatsClient:
         """Return the connected client, reopening one that nats-py has closed. Raise NotDelivered if there is none."""
-        async with self._reopening:
-            if self._client.is_closed:  # nats-py gives up after an error message of the server
-                with suppress(NotRunning):
-                    await self._open()
+        if self._client.is_closed:  # nats-py gives up after an error message of the server
+            async with self._reopening:
+                if self._client.is_closed:
+                    with suppress(NotRunning):
+                        await self._open()
         if not self._client.is_connected:
             raise NotDelivered("no server can be reached")
         return self._client
@@ -214,6 +230,31 @@ class Connection:
             refusal = str(client.last_error)  # the server reports a missing permission apart from the request
             raise NoAnswer(refusal if "permission" in refusal.lower() else str(error) or "no answer") from None
         return bytes(reply.data)
+
+    def note_served(self, subject: str) -> None:
+        self._unserved_since.pop(subject, None)
+
+    def note_unserved(self, subject: str, sent_at: float) -> None:
+        """Count a request that got no answer, or one that says that JetStream has no leader."""
+        since = self._unserved_since.setdefault(subject, sent_at)
+        if monotonic() - since >= LEAVE_S and (self._leaving is None or self._leaving.done()):
+            self._leaving = asyncio.create_task(self._leave_server())
+
+    async def _leave_server(self) -> None:
+        """Move to the next server, if there is another. Requests in flight still get ANSWER_S for their answers."""
+        earlier = self._client
+        current = earlier.connected_url
+        others = [url for url in earlier.servers if url != current]
+        if current is None or not others:
+            return
+        with suppress(NotRunning, InvalidInput):
+            async with self._reopening:
+                await self._open([url.geturl() for url in (*others, current)])
+            try:
+                await asyncio.sleep(ANSWER_S)
+            finally:
+                self._unserved_since.clear()
+                await _disconnect(earlier)
 
     @contextmanager
     def _expiring_when_lost(self, client: NatsClient, limit: asyncio.Timeout) -> Iterator[None]:

@@ -40,6 +40,7 @@ _KEY_LINE: Final = re.compile(rf"\r\n{_KEY}: *=(\S*)\r\n".encode())
 class Code(IntEnum):
     """JetStream's codes of the errors that the adapter handles."""
 
+    NO_PLACEMENT = 10005
     NO_MESSAGE = 10037
     MESSAGE_TOO_LARGE = 10054
     NAME_IN_USE = 10058
@@ -52,8 +53,9 @@ class Code(IntEnum):
     TOO_MANY_REQUESTS = 10167
 
 
+NO_LEADER: Final = frozenset({10004, 10008, 10009, 10118})
 TRY_AGAIN: Final[dict[int | None, str]] = {
-    **dict.fromkeys((10004, 10008, 10009, 10118), "JetStream has no leader, or the stream's servers are down"),
+    **dict.fromkeys(NO_LEADER, "JetStream has no leader, or the stream's servers are down"),
     Code.DUPLICATE_IN_PROCESS: "the record is still being replicated",
     Code.TOO_MANY_REQUESTS: "it has too many requests",
 }
@@ -73,6 +75,11 @@ class Reply(msgspec.Struct):
     @property
     def code(self) -> int | None:
         return None if self.error is None else self.error.err_code
+
+    @property
+    def lacks_servers(self) -> bool:
+        """Whether too few servers run for a new stream. Only its text tells this error from one for full servers."""
+        return self.error is not None and self.code == Code.NO_PLACEMENT and "storage" not in self.error.description
 
 
 class Acknowledgement(Reply):

@@ -135,6 +135,12 @@ class JetStream:
             created = await self._create(messages.with_retention(config, retention or {}), deadline)
             if created.code == Code.NOT_CLUSTERED and chosen is None:
                 replicas = 1
+            elif created.lacks_servers:
+                reason = (
+                    f"the new stream {name!r} needs {replicas} running servers. Start the missing one, or ask for "
+                    "fewer copies with ?replicas= in the address"
+                )
+                await self._pause(deadline, reason)
             elif _checked(created, Code.NAME_IN_USE).error:  # another client is creating it
                 await self._pause(deadline, "the stream is not ready")
         return description
@@ -149,7 +155,8 @@ class JetStream:
             while True:
                 created = await self._ask(verb, messages.with_reservation(config, size_bytes), Reply, deadline)
                 size_bytes //= 16
-                if created.code not in messages.LIMITS or size_bytes < messages.RESERVATION_BYTES_MIN:
+                is_too_large = created.code in messages.LIMITS and not created.lacks_servers
+                if not is_too_large or size_bytes < messages.RESERVATION_BYTES_MIN:
                     break
         return created
 
@@ -190,8 +197,8 @@ class JetStream:
             while True:
                 sent_at, code = monotonic(), None
                 try:
-                    data = await self._connection.request(messages.subject(name, stream_id), value, deadline, headers)
-                    reply = msgspec.json.decode(data, type=messages.Acknowledgement)
+                    subject = messages.subject(name, stream_id)
+                    reply = await self._request(subject, value, messages.Acknowledgement, deadline, headers)
                     code = reply.code
                     if code == Code.DUPLICATE_IN_PROCESS:  # an earlier copy is being replicated
                         unanswered_at = unanswered_at or sent_at
@@ -373,16 +380,31 @@ class JetStream:
         payload = b"" if request is None else msgspec.json.encode(request)
         while True:
             try:
-                data = await self._connection.request(f"$JS.API.{verb}", payload, deadline)
+                reply = await self._request(f"$JS.API.{verb}", payload, kind, deadline)
             except (NotDelivered, NoAnswer) as error:
                 if changes and isinstance(error, NoAnswer):
                     raise Unknown(f"NATS did not answer ({error}), so the stream may or may not have changed") from None
                 await self._pause(deadline, str(error))
                 continue
-            reply = msgspec.json.decode(data, type=kind)
-            if reply.code not in messages.TRY_AGAIN and not (isinstance(reply, Description) and reply.leaderless):
+            if reply.code not in messages.TRY_AGAIN and not _has_no_leader(reply):
                 return reply
             await self._pause(deadline, messages.TRY_AGAIN.get(reply.code, "JetStream has no leader"))
+
+    async def _request(
+        self, subject: str, payload: bytes, kind: type[R], deadline: float, headers: dict[str, str] | None = None
+    ) -> R:
+        """Send a request once, and tell the connection whether its server has served it."""
+        sent_at = monotonic()
+        try:
+            reply = msgspec.json.decode(await self._connection.request(subject, payload, deadline, headers), type=kind)
+        except (NotDelivered, NoAnswer):
+            self._connection.note_unserved(subject, sent_at)
+            raise
+        if _has_no_leader(reply) or reply.code == Code.DUPLICATE_IN_PROCESS:
+            self._connection.note_unserved(subject, sent_at)
+        else:
+            self._connection.note_served(subject)
+        return reply
 
     async def _pause(self, deadline: float, reason: str, seconds: float = RETRY_S) -> None:
         """Wait before another attempt.
@@ -396,6 +418,10 @@ class JetStream:
 
     def _timeout(self, reason: str) -> Timeout:
         return Timeout(f"NATS at {self._connection.address.shown} did not serve in time: {reason}")
+
+
+def _has_no_leader(reply: Reply) -> bool:
+    return reply.code in messages.NO_LEADER or (isinstance(reply, Description) and reply.leaderless)
 
 
 def _info(name: str, description: Description) -> StreamInfo:
