@@ -62,13 +62,26 @@ class Hello(Message, tag=0):
     takes_items: bool = False  # older callers do not know the messages about generators
 
 
+class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
+    """What a service's caller tells the replica about a call, besides its arguments.
+
+    It is encoded by name, and a replica skips unknown names. So a release may add a field with a default.
+
+    Attributes:
+        submitted_at_ns: when the call was made and had its inputs, on the monotonic clock; 0 if that is not known.
+    """
+
+    submitted_at_ns: int = 0
+
+
 class Request(Message, tag=1, omit_defaults=True):
-    """A call. Only the replicas of services read the last two fields, and older ones ignore them.
+    """A call. Only the replicas of services read the last three fields, and older ones ignore them.
 
     Attributes:
         number: unique in the calling process.
         is_alone: the call must not share a batch, because a replica has died during it.
         is_internal: the caller is a replica of the same release.
+        context: None in the calls of actors and of older callers.
     """
 
     number: int
@@ -77,6 +90,7 @@ class Request(Message, tag=1, omit_defaults=True):
     sizes: list[int]
     is_alone: bool = False
     is_internal: bool = False
+    context: CallContext | None = None
 
 
 class Cancel(Message, tag=2):

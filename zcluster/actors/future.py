@@ -18,6 +18,7 @@ from zcluster.tasks.client.task_future import FINISHED
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
+    from zcluster.actors.connection import CallContext
     from zcluster.actors.link import Link
 
 T = TypeVar("T")
@@ -32,7 +33,7 @@ class CallFuture(ActorFuture[T]):
     Attributes:
         inputs: waits for the futures among the arguments. None if there are none, or `arguments` has their results.
         size: the bytes that count against BYTES_MAX.
-        is_alone, is_internal: see `Request`.
+        is_alone, is_internal, context: see `Request`.
     """
 
     link: Link
@@ -40,6 +41,7 @@ class CallFuture(ActorFuture[T]):
     is_async = False
     is_alone = False
     is_internal = False
+    context: CallContext | None = None
     inputs: Inputs | None = None
     _report: weakref.finalize[..., Any] | None = None
 

@@ -124,7 +124,7 @@ class Link:
                 self._connect_or_search()
             data, buffers, _ = call.arguments
             sizes = list(map(len, buffers or ()))
-            request = Request(call.number, call.method, data, sizes, call.is_alone, call.is_internal)
+            request = Request(call.number, call.method, data, sizes, call.is_alone, call.is_internal, call.context)
             if self._connection is None or not self._connection.send(request, buffers):
                 return
             self.sent[call.number] = unsent.pop(call.number)

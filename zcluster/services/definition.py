@@ -103,17 +103,8 @@ def service(
 
     def decorate(cls: C) -> C:
         _check_class(cls)
-        if balance not in BALANCERS:
-            raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, not {balance!r}")
         ongoing_max = _checked_max_ongoing(cls, max_ongoing)
-        windows = {method: _window(getattr(cls, method), ongoing_max) for method in public_methods(cls)}
-        interface = Interface(
-            windows,
-            checked_integer("retries", retries, 0),
-            balance,
-            checked_integer("max_calls", max_calls, 1),
-            takes_shell_arguments=True,
-        )
+        interface = _checked_interface(cls, ongoing_max, retries, balance, max_calls)
         per_replica = _usual_load(cls, ongoing_max) if calls_per_replica is None else calls_per_replica
         scaling = Scaling(
             *_checked_range(replicas),
@@ -163,6 +154,19 @@ def _check_class(cls: object) -> None:
         ) from None
     except ValueError:  # a compiled class may have no signature
         pass
+
+
+def _checked_interface(cls: type, max_ongoing: int, retries: object, balance: str, max_calls: object) -> Interface:
+    if balance not in BALANCERS:
+        raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, not {balance!r}")
+    return Interface(
+        {method: _window(getattr(cls, method), max_ongoing) for method in public_methods(cls)},
+        checked_integer("retries", retries, 0),
+        balance,
+        checked_integer("max_calls", max_calls, 1),
+        takes_shell_arguments=True,
+        takes_context=True,
+    )
 
 
 def _checked_range(replicas: object) -> tuple[int, int]:

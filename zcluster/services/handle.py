@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
 from zcluster.actors.backend import ActorFuture
+from zcluster.actors.connection import CallContext
 from zcluster.base.types import SECOND
 from zcluster.client.shield import shielded
 from zcluster.jobs.options import Duration, checked_duration, checked_name
@@ -38,6 +39,17 @@ class ServiceRef:
             self._route = process_routes(self.backend).route(self.name)
         return self._route
 
+    @shielded
+    def call(
+        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], context: CallContext
+    ) -> ActorFuture[Any]:
+        """Call a method. The context is completed on the way, so each call needs its own."""
+        route = self.route
+        call = route.routes.transport.new_call(method, args, kwargs)
+        call.route, call.timeout_s, call.retries_max = route, self.timeout_s, self.retries
+        call.context = context
+        return call.begin()
+
     def __reduce__(self) -> tuple[type[ServiceRef], tuple[Any, ...]]:
         return ServiceRef, (self.backend, self.name, self.timeout_s, self.retries)
 
@@ -51,13 +63,8 @@ class ServiceMethod:
         self._service = service
         self._name = name
 
-    @shielded
     def __call__(self, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
-        service = self._service
-        route = service.route
-        call = route.routes.transport.new_call(self._name, args, kwargs)
-        call.route, call.timeout_s, call.retries_max = route, service.timeout_s, service.retries
-        return call.begin()
+        return self._service.call(self._name, args, kwargs, CallContext())
 
     def __reduce__(self) -> tuple[type[ServiceMethod], tuple[ServiceRef, str]]:
         return ServiceMethod, (self._service, self._name)

@@ -36,6 +36,7 @@ class Interface(msgspec.Struct, frozen=True):
     Attributes:
         windows: for each method, the most unanswered calls that one process sends to one replica; 0 means any number.
         takes_shell_arguments: false for older replicas, whose methods would get the wrappers of `zcluster call`.
+        takes_context: false for older replicas, which do not read a `CallContext`.
     """
 
     windows: dict[str, int]
@@ -43,6 +44,7 @@ class Interface(msgspec.Struct, frozen=True):
     balance: str
     max_calls: int
     takes_shell_arguments: bool = False
+    takes_context: bool = False
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):

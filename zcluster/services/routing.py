@@ -38,6 +38,7 @@ from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.actors.backend import ActorFuture
+    from zcluster.actors.connection import CallContext
     from zcluster.client.kv.blocking import KV
 
 AVOID_S: Final = 1.0
@@ -74,6 +75,7 @@ class RoutedCall(ABC):
     route: Route
     timeout_s: float
     retries_max: int | None
+    context: CallContext | None
     retried: int = 0
     waiting_since: float = 0.0
     target: Target | None = None
@@ -160,6 +162,8 @@ class Route:
     # -- calls --------------------------------------------------------------------------------------------------------
     def submit(self, call: RoutedCall) -> None:
         """Send a new call to a replica, or hold it until one has room. Beyond `max_calls`, fail it with Busy."""
+        assert call.context is not None
+        call.context.submitted_at_ns = monotonic_ns()
         self.routes.is_used = True
         if not self.routes.is_following:
             self.routes.follow()

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zcluster.actors.connection import CallContext
 from zcluster.actors.handle import has_async_methods
 from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.release.moved import keep_pickled_names
@@ -72,13 +73,27 @@ class RayReplica:
         self._is_draining = False
 
     async def call(
-        self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], program: str = "", is_alone: bool = False
+        self,
+        method: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        program: str = "",
+        is_alone: bool = False,
+        encoded: bytes = b"",
+        sent_at_ns: int = 0,
     ) -> Any:
-        """Run a method for a caller, whose `program` is that of its release if it is a replica."""
+        """Run a method for a caller, whose `program` is that of its release if it is a replica.
+
+        Args:
+            encoded: the `CallContext`; empty from an older caller.
+            sent_at_ns: the time on the caller's clock, which may be that of another machine.
+        """
         is_refused = partial(self._refuses, program)
         if is_refused():
             return HandedBack()
         arrived_at, has_failed = monotonic_ns(), True
+        context = msgspec.msgpack.decode(encoded, type=CallContext) if encoded else CallContext()
+        context.submitted_at_ns += arrived_at - sent_at_ns
         key = object()
         self._accepted.add(key)
         self._meter.arrived(arrived_at)

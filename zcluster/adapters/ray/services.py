@@ -9,9 +9,12 @@ from __future__ import annotations
 import pickle
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
 
 from zcluster.actors.backend import ActorBackend, ActorFuture, ActorRef
 from zcluster.adapters.calls import Packed, pack
@@ -115,11 +118,12 @@ class RayServiceCall(ResultFuture[Any], ActorFuture[Any], RoutedCall):
     def send(self, target: Target) -> None:
         assert isinstance(target.gauge, RayGauge)
         assert self._packed is not None
-        packed = self._packed
-        if self.retried:
-            function = pack(RAY, Method("call_alone"), (), {}).pickled.function
-            packed = packed._replace(pickled=packed.pickled._replace(function=function))
-        attempt = target.gauge.channel.call_packed(packed, 0)
+        function: Callable[..., Any] = Method("call_alone" if self.retried else "call")
+        if self.route.interface.takes_context:
+            context = msgspec.msgpack.encode(self.context)
+            function = partial(Method("call"), is_alone=self.retried > 0, encoded=context, sent_at_ns=self.sent_at_ns)
+        pickled = self._packed.pickled._replace(function=pickle.dumps(function), function_is_plain=False)
+        attempt = target.gauge.channel.call_packed(self._packed._replace(pickled=pickled), 0)
         attempt.add_done_callback(partial(callbacks().call, self._on_answer))
 
     def _on_answer(self, attempt: CallFuture[Any]) -> None:
