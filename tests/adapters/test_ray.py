@@ -9,6 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 import zcluster
@@ -22,6 +23,9 @@ def share_ray() -> None:
     import ray
 
     with zcluster.connect("ray://") as first, zcluster.connect("ray://") as second:
+        programs = {Path(word).name for child in psutil.Process().children() for word in child.cmdline()}
+        assert "raylet" in programs
+        assert "dashboard.py" not in programs  # the process that would query the clouds' metadata services
         with pytest.raises(zcluster.Conflict, match="one Ray"):
             zcluster.connect("ray://127.0.0.1:1")
         with tempfile.TemporaryDirectory() as directory:

@@ -11,7 +11,9 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
   `force=True` it kills the worker that runs the task, and no other task is lost.
 * A task has two return values: the outcome, and the place for a large one, which the program fetches only on demand.
 * Ray's callbacks run in a thread that must not call Ray, so they are passed on to a thread of the adapter.
-* A local Ray started here has usage statistics turned off.
+* A local Ray started here has usage statistics turned off. Its API server would still ask the clouds' metadata services
+  where it runs (ray/dashboard/modules/usage_stats/usage_stats_head.py), and no setting prevents that. Without the
+  dashboard, that process serves only the statistics, and Ray tolerates its absence. So it is not started.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from unittest import mock
 
 import ray
 
@@ -91,10 +94,20 @@ def _initialize(address: str) -> None:
         if address.partition("://")[2]:
             ray.init(address)
         else:
-            os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-            ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
+            _start_local_ray()
     except (ConnectionError, TimeoutError) as error:
         raise NotRunning(f"no Ray answers at {address}: start it, or correct the address") from error
+
+
+def _start_local_ray() -> None:
+    node = getattr(sys.modules.get("ray._private.node"), "Node", None)
+    if not hasattr(node, "start_api_server"):
+        raise NotSupported(
+            f"zcluster cannot keep Ray {ray.__version__} from contacting metadata addresses; call ray.init() first"
+        )
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+    with mock.patch.object(node, "start_api_server"):
+        ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
 
 
 _shared: Final = SharedRay()
