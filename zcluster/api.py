@@ -9,6 +9,7 @@ any one of them. Starting clusters is the job of `zcluster.admin`.
 from __future__ import annotations
 
 import os
+import pickle
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -17,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from zcluster.adapters import adapter_for, check_stream_address, is_address
+from zcluster.adapters import adapter_for, check_stream_address, is_address, job_store
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
@@ -784,8 +785,8 @@ def connect(
 
     Args:
         name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
-            docs/adapters.md). Inside a task the default is the task's own cluster. Elsewhere it is $ZCLUSTER_NAME,
-            which takes the same forms, or else "default".
+            docs/adapters.md). Inside a task the default is the task's own cluster, and inside a job its own store.
+            Elsewhere it is $ZCLUSTER_NAME, which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222".
 
@@ -807,6 +808,9 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
     if streams is not None:
         check_stream_address(streams)
         stream_system = _open_external(streams, on_failure)
+    if name is None and kv is None and (of_job := job_store.current()):
+        systems: Systems = pickle.loads(of_job).systems
+        return systems._replace(streams=stream_system or systems.streams)
     address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
     adapter = adapter_for(str(address)) if is_address(address) else None
     if adapter is not None and adapter.part == "streams":

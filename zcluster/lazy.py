@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.adapters import job_store
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
 from zcluster.transport import liveness
@@ -53,6 +54,7 @@ class LazyClient(Client):
         if name is None:
             self._variables += [DIRECTORY_VARIABLE, NAME_VARIABLE]
         self._connection: _Connection | None = None
+        self._of_jobs: dict[bytes, Client] = {}  # on Dask and Ray, by the store
         self._locks: dict[int, threading.RLock] = {}
         self._origin = None
         self._options = {}
@@ -63,6 +65,8 @@ class LazyClient(Client):
         return self._locks.setdefault(liveness.forks, threading.RLock())
 
     def _connected(self) -> Client:
+        if self._arguments[0] is None and (store := job_store.current()):
+            return self._connected_for_job(store)
         environment = [os.environ.get(variable) for variable in self._variables]
         connection = self._connection
         if connection is not None and connection.environment == environment:
@@ -79,6 +83,14 @@ class LazyClient(Client):
         if earlier is not None:
             earlier.client.close()
         return client
+
+    def _connected_for_job(self, store: bytes) -> Client:
+        """Keep a client for each store, because a Dask worker runs the jobs and tasks of many programs at once."""
+        with self._lock():
+            if store not in self._of_jobs or self._of_jobs[store].closed:
+                _, kv, streams = self._arguments
+                self._of_jobs[store] = connect(kv=kv, streams=streams)
+            return self._of_jobs[store]
 
     def __getattr__(self, name: str) -> Systems:
         """Provide `systems`, which is a plain attribute of a `Client`."""
@@ -115,6 +127,8 @@ class LazyClient(Client):
 
     def close(self) -> None:
         """Close the present connection, if there is one. A later use connects again."""
+        while self._of_jobs:
+            self._of_jobs.popitem()[1].close()
         connection = self._connection
         if connection is not None:
             connection.client.close()  # its callbacks, such as a job runner's, still use this connection

@@ -7,6 +7,7 @@
     tasks       the task backend over a task adapter: futures, retries and `map`
     results     large results that stay on the workers, and futures as arguments
     calls       pickling a call, and running it on a worker of Dask or Ray
+    job_store   the store that `connect()` reaches in a job there
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
     hosts       checking the hosts of an address

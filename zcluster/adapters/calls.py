@@ -13,6 +13,7 @@ from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from zcluster.adapters import job_store
 from zcluster.base.pickles import dump_with_code
 from zcluster.errors import NotSupported, Unpicklable, WorkerDied
 from zcluster.shipping import calls, payload
@@ -33,6 +34,7 @@ class Pickled(NamedTuple):
     Attributes:
         function_is_plain: the function holds no scattered value, so a worker may cache it.
         keep_large: leave a large result on the worker.
+        store: see `job_store`.
     """
 
     system: str
@@ -41,6 +43,7 @@ class Pickled(NamedTuple):
     data: bytes
     buffers: Buffers
     keep_large: bool
+    store: bytes = job_store.NO_JOB
 
 
 class Packed(NamedTuple):
@@ -56,7 +59,8 @@ class Packed(NamedTuple):
         Calls and outcomes are plain bytes because Dask and Ray search any other object for futures and pickle it again,
         which costs more than all the work done here.
         """
-        return pickle.dumps((tuple(self.pickled), outcomes), 5)
+        fields = tuple(self.pickled) if self.pickled.store else self.pickled[:-1]  # older workers know no store
+        return pickle.dumps((fields, outcomes), 5)
 
 
 class Scattered:
@@ -169,11 +173,12 @@ def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:
     """
     fields, outcomes = pickle.loads(call)
     pickled = Pickled(*fields)
-    try:
-        function = _load(pickled, outcomes, values)
-    except BaseException as error:
-        return dump_failure(error)
-    outcome = calls.run_call(function, payload.NO_ARGUMENTS, None, 0, _by_value)
+    with job_store.using(pickled.store):
+        try:
+            function = _load(pickled, outcomes, values)
+        except BaseException as error:
+            return dump_failure(error)
+        outcome = calls.run_call(function, payload.NO_ARGUMENTS, None, 0, _by_value)
     data = pickle.dumps(tuple(outcome), 5)
     return [data] if pickled.keep_large and outcome.status == RETURNED and len(data) >= KEPT_BYTES_MIN else data
 

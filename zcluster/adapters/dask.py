@@ -16,11 +16,15 @@ The design follows from how Dask behaves (distributed/client.py, scheduler.py):
 * `Client.restart()` cancels the tasks of all clients, which stay usable. Such a task fails like one whose worker was
   stopped on purpose, so a job runs again without using up an attempt.
 * A running task is a thread of its worker, and cannot be stopped.
+* Beside its pool of threads, each worker has an executor with one thread (distributed/worker.py). Jobs that share the
+  state of `on_start` run there.
+* Dask's client closes itself when its scheduler has been away for CONNECT_S. The next call then makes a new one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import pickle
 import threading
 import time
@@ -28,9 +32,11 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import compress, count, groupby
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
+import dask
 from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
@@ -39,7 +45,7 @@ from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
 from zcluster.tasks.options import DASK
-from zcluster.tasks.protocol import STOPPED_ON_PURPOSE
+from zcluster.tasks.protocol import ONE_THREAD, STOPPED_ON_PURPOSE
 
 CONNECT_S: Final = 10
 GATHER_S: Final = 0.02
@@ -56,7 +62,18 @@ LOOPBACK_CLUSTER: Final[dict[str, Any]] = {
     "threads_per_worker": 1,
 }
 
+ONE_THREAD_EXECUTOR: Final = "actor"
+LOGGER: Final = logging.getLogger("zcluster.jobs")
+
 T = TypeVar("T")
+
+
+class SchedulerAbsent(Closed, NotRunning):
+    """A task was not sent, because no scheduler answers. Programs know this as Closed; a job runner waits."""
+
+
+class SchedulerLost(Closed, WorkerDied):
+    """The scheduler went away with a task, which may have run."""
 
 
 class Unsent(NamedTuple):
@@ -64,6 +81,7 @@ class Unsent(NamedTuple):
 
     key: str
     priority: int
+    one_thread: bool
     arguments: tuple[Any, ...]
     done: Callable[[Outcome], None]
     size_bytes: int
@@ -71,7 +89,7 @@ class Unsent(NamedTuple):
 
 def graphs(calls: list[Unsent]) -> Iterator[list[Unsent]]:
     """Split calls into runs that one `Client.map` can submit."""
-    for _, alike in groupby(calls, lambda call: (call.priority, len(call.arguments))):
+    for _, alike in groupby(calls, lambda call: (call.priority, call.one_thread, len(call.arguments))):
         graph: list[Unsent] = []
         size_bytes = 0
         for call in alike:
@@ -90,6 +108,10 @@ def join_pieces(*pieces: bytes) -> bytes:
 def _take_all(waiting: deque[T]) -> list[T]:
     """Remove and return the current items. Other threads may append more meanwhile."""
     return [waiting.popleft() for _ in range(len(waiting))]
+
+
+def _scheduler_lost() -> SchedulerLost:
+    return SchedulerLost(f"Dask has given up the task, because its scheduler has gone away or {STOPPED_ON_PURPOSE}")
 
 
 def take_back(keys: list[str], client: str, dask_scheduler: Any) -> list[bool]:
@@ -122,10 +144,11 @@ class DaskAdapter(TaskAdapter):
             scheduler: Any = where if "://" in where else f"tcp://{where}"
         else:
             scheduler = self._cluster = LocalCluster(**LOOPBACK_CLUSTER)
-        try:
-            self._client = Client(scheduler, timeout=CONNECT_S, set_as_default=False)
-        except (OSError, TimeoutError) as error:
-            raise NotRunning(f"no Dask scheduler answers at {where}: start it, or correct the address") from error
+        self._scheduler = scheduler
+        self._client = self._connect()
+        self._threads = 1
+        self._reconnecting = threading.Lock()
+        self._has_counted_threads = False
         self.address = f"dask://{self._client.scheduler.address}"
         self.callbacks = CallbackThread()
         self.keeper = self
@@ -138,19 +161,53 @@ class DaskAdapter(TaskAdapter):
         self._closed = False
         threading.Thread(target=self._exchange, name="zcluster-dask", daemon=True).start()
 
+    def _connect(self) -> Client:
+        try:
+            return Client(self._scheduler, timeout=CONNECT_S, set_as_default=False)
+        except (OSError, TimeoutError) as error:
+            where = str(self._scheduler).removeprefix("tcp://")
+            raise NotRunning(f"no Dask scheduler answers at {where}: start it, or correct the address") from error
+
+    def _connected(self) -> Client:
+        """Return Dask's client, or a new one if it has given up its scheduler.
+
+        Raises:
+            SchedulerAbsent: The scheduler is still away.
+        """
+        with self._reconnecting:
+            earlier = self._client
+            while earlier.status in ("connecting", "closing"):
+                time.sleep(GATHER_S)
+            if earlier.status == "running" or self._closed or self._cluster is not None:
+                return earlier
+            for key in list(self._calls):
+                self._end(key, _scheduler_lost())
+            try:
+                self._client = self._connect()
+            except NotRunning as error:
+                raise SchedulerAbsent(str(error)) from None
+            earlier.close()
+            if self._closed:
+                self._client.close()
+            return self._client
+
     def start(self, call: Call, data: bytes, references: list[Any], done: Callable[[Outcome], None]) -> Any:
         """Queue a call, and return its key."""
         sent, size_bytes = (data, len(data)) if len(data) <= GRAPH_BYTES else (self._upload(data), 0)
         key = f"{call.name}-{next(self._numbers):032x}"
-        self._unsent.append(Unsent(key, call.options.priority, (sent, *references), done, size_bytes + CALL_BYTES))
+        one_thread = bool(call.options.get(ONE_THREAD))
+        self._unsent.append(
+            Unsent(key, call.options.priority, one_thread, (sent, *references), done, size_bytes + CALL_BYTES)
+        )
         self._has_work.set()
         return key
 
     def _upload(self, data: bytes) -> Any:
         """Return a Dask future of `data` that survives the death of any worker."""
+        client = self._connected()
         starts = range(0, len(data), GRAPH_BYTES)
-        pieces = [self._client.submit(bytes, data[start : start + GRAPH_BYTES], pure=False) for start in starts]
-        return pieces[0] if len(pieces) == 1 else self._client.submit(join_pieces, *pieces, pure=False)
+        pieces = [client.submit(bytes, data[start : start + GRAPH_BYTES], pure=False) for start in starts]
+        return pieces[0] if len(pieces) == 1 else client.submit(join_pieces, *pieces, pure=False)
 
     def _note_end(self, future: Any) -> None:
         self._ended.append(future)
@@ -170,20 +227,52 @@ class DaskAdapter(TaskAdapter):
                 time.sleep(GATHER_S)
 
     def _send(self) -> None:
-        """Submit all queued calls to Dask. Those of a graph that Dask refuses fail with Closed."""
+        """Submit all queued calls to Dask. Those that it does not take fail with Closed."""
         with self._sending:
+            if not self._unsent:
+                return
+            try:
+                client = self._connected()
+            except Exception as error:
+                self._refuse(_take_all(self._unsent), error)
+                return
             for graph in graphs(_take_all(self._unsent)):
-                keys, (priority, *_), arguments, dones, _ = zip(*graph, strict=True)
-                columns = zip(*arguments, strict=True)
                 try:
-                    futures = self._client.map(run_call, *columns, key=list(keys), priority=priority, pure=False)
+                    futures = self._submit(client, graph)
                 except Exception as error:
-                    for done in dones:
-                        self.callbacks.call(done, Closed(f"Dask did not take the task; connect again: {error}"))
+                    self._refuse(graph, error)
                     continue
-                for future, done in zip(futures, dones, strict=True):
-                    self._calls[future.key] = future, done
+                for future, call in zip(futures, graph, strict=True):
+                    self._calls[future.key] = future, call.done
                     future.add_done_callback(self._note_end)
+
+    def _refuse(self, calls: list[Unsent], reason: Exception) -> None:
+        kind = Closed if self._closed or self._cluster is not None else SchedulerAbsent
+        for call in calls:
+            self.callbacks.call(call.done, kind(f"Dask did not take the task: {reason}"))
+
+    def _submit(self, client: Client, graph: list[Unsent]) -> list[Any]:
+        keys = [call.key for call in graph]
+        columns = zip(*(call.arguments for call in graph), strict=True)
+        if graph[0].one_thread:
+            self._warn_of_idle_threads(client)
+        with dask.annotate(executor=ONE_THREAD_EXECUTOR) if graph[0].one_thread else nullcontext():
+            return list(client.map(run_call, *columns, key=keys, priority=graph[0].priority, pure=False))
+
+    def _warn_of_idle_threads(self, client: Client) -> None:
+        """Look once at the workers, as soon as there are any."""
+        if self._has_counted_threads:
+            return
+        threads = max(client.nthreads().values(), default=0)
+        self._has_counted_threads = threads > 0
+        if threads > 1:
+            LOGGER.warning(
+                "a Dask worker has %d threads, but runs one job at a time, because jobs would share the state of "
+                "on_start. Start workers with --nthreads 1 --nworkers %d, or give every job overlap= if that state is "
+                "safe for threads",
+                threads,
+                threads,
+            )
 
     async def _fetch(self, batch: list[Any]) -> None:
         """Fetch results in the Dask client's loop, so that a result lost with its worker does not delay later ones."""
@@ -225,13 +314,17 @@ class DaskAdapter(TaskAdapter):
         except FutureCancelledError as error:
             return await self._explain_cancellation(error)
         except Exception as error:
+            if self._client.status != "running":
+                return _scheduler_lost()
             return Error(f"Dask could not run the task: {type(error).__name__}: {error}")
 
     async def _explain_cancellation(self, error: FutureCancelledError) -> Error:
         while self._client.status == "connecting":  # Dask tries for CONNECT_S to reach a scheduler that it has lost
             await asyncio.sleep(GATHER_S)
-        if self._closed or self._client.status != "running":
+        if self._closed:
             return Closed(f"Dask has given up the task: {error}")
+        if self._client.status != "running":
+            return _scheduler_lost()
         if error.reason == "lost dependencies":
             return WorkerDied("Dask has lost an argument of the task in a restart; scatter or compute it again")
         return WorkerDied(
@@ -240,8 +333,9 @@ class DaskAdapter(TaskAdapter):
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         """Take back the tasks that no worker has yet. With `running`, raise NotSupported if any other remains."""
-        self._send()
-        taken: list[bool] = self._client.run_on_scheduler(take_back, started, self._client.id)
+        with self._asking_the_scheduler():
+            self._send()
+            taken: list[bool] = self._client.run_on_scheduler(take_back, started, self._client.id)
         for key in compress(started, taken):
             self._end(key, CancelledError())
         if running and not all(taken):
@@ -249,11 +343,25 @@ class DaskAdapter(TaskAdapter):
         return taken
 
     def scatter(self, value: Any) -> Any:
-        return self._client.submit(pickle.loads, self._upload(dump_value(value)), pure=False)
+        return self._connected().submit(pickle.loads, self._upload(dump_value(value)), pure=False)
 
     def workers(self) -> int:
-        """Return the number of threads of all Dask workers."""
-        return sum(self._client.nthreads().values())
+        """Return the number of threads of all Dask workers, or the last one known while the scheduler is away."""
+        with suppress(SchedulerAbsent), self._asking_the_scheduler():
+            self._threads = sum(self._client.nthreads().values())
+        return self._threads
+
+    @contextmanager
+    def _asking_the_scheduler(self) -> Iterator[None]:
+        """Raise SchedulerAbsent in place of the various errors of a client that has lost its scheduler."""
+        try:
+            if self._client.status == "running":
+                yield
+                return
+        except Exception as error:
+            if self._client.status == "running" and not isinstance(error, OSError):
+                raise
+        raise SchedulerAbsent(f"no Dask scheduler answers at {self.address}; try again when it runs")
 
     def actors(self) -> NoReturn:
         raise NotSupported(

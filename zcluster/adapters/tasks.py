@@ -37,7 +37,7 @@ from zcluster.shipping.program import Program
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.inputs import Ending, Inputs
-from zcluster.tasks.protocol import NO_RERUN, Options
+from zcluster.tasks.protocol import JOB_STORE, NO_RERUN, Options
 
 if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend
@@ -295,6 +295,8 @@ class AdapterBackend:
     def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
         self._check_open()
         name = options.name or getattr(function, "__name__", type(function).__name__)
+        if store := options.get(JOB_STORE):
+            packed = packed._replace(pickled=packed.pickled._replace(store=bytes.fromhex(str(store))))
         future: AdapterFuture[Any] = AdapterFuture(self, Call(packed, options, rerun, name))
         self._unfinished[future] = None
         if packed.futures:

@@ -3,7 +3,7 @@
     client.jobs.run        the processes are those of the program's tasks, and get its functions as tasks do
     jobs deploy, jobs run  they are forks of the program, through a `Fork`
 
-On Dask and Ray every run is a task, and `overlap` has no effect.
+On Dask and Ray every run is a task, and `overlap` only says that a function may share its process.
 """
 
 from __future__ import annotations
@@ -19,13 +19,14 @@ from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Conflict, Error, NotSupported
 from zcluster.jobs import execute, hooks, host
-from zcluster.jobs.definition import Function, JobSpec
+from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.execute import Target
 from zcluster.jobs.processes import OwnProcesses, Plan
+from zcluster.jobs.records import HOOK_PREFIX
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
-from zcluster.tasks.protocol import GRACE, MUST_FINISH, REPORT_DEATH
+from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, REPORT_DEATH
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -166,6 +167,10 @@ class Launchers:
             assert self._cluster is not None
             self._pool = TaskPool(self._cluster, fork.program)
             self._pool.task_options = replace(self._pool.task_options, extra=((GRACE, int(fork.grace_s * SECOND)),))
+        if self._cluster is None:
+            extra = ((JOB_STORE, store.hex()), (ONE_THREAD, _need_one_thread(functions)))
+            self._pool = self._pool.options()  # a view, so that the program's tasks keep their options
+            self._pool.task_options = replace(self._pool.task_options, extra=extra)
         self._groups: list[OwnProcesses] = []
 
     def reserved(self, queue: str) -> int:
@@ -239,6 +244,15 @@ class Launchers:
             self._pool.close()
         for group in self._groups:
             group.wait_closed()
+
+
+def _need_one_thread(functions: Mapping[str, Function | tuple[str, str]]) -> bool:
+    """Return whether `on_start` prepares a process that some job expects to have to itself."""
+    start_hooks, _ = hooks.defined()
+    if not start_hooks:
+        return False
+    jobs = [function for name, function in functions.items() if not name.startswith(HOOK_PREFIX)]
+    return any(isinstance(function, tuple) or required_spec(function).overlap == 1 for function in jobs)
 
 
 def _submit(group: OwnProcesses, function: str, claims: Claims) -> Iterable[TaskFuture[bytes]]:

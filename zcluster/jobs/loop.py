@@ -467,9 +467,9 @@ class QueueLoop:
                 futures = launcher.submit_alone(claims) if is_alone else launcher.submit(claims)
                 for (job_id, _), future in zip(claims, futures, strict=True):
                     self._futures[job_id] = future
-        except Closed:
-            raise
         except Exception as error:
+            if _is_client_closed(error):
+                raise
             for entry in entries:
                 if entry.id not in self._futures:
                     self._scheduler.finished(entry.id, self._unstartable(entry, error))
@@ -500,9 +500,9 @@ class QueueLoop:
             outcome, duration = decode_report(future.result())
         except AttemptFailed as failure:
             outcome, duration = decode_report(failure.report)
-        except Closed:
-            raise
         except BaseException as error:
+            if _is_client_closed(error):
+                raise
             outcome = self._explain(entry, error)
         if self._alone and not isinstance(outcome, Lost | NotStarted):
             self._alone.discard(entry.id)
@@ -538,6 +538,11 @@ class QueueLoop:
         outcome = unstartable(error)
         self._warn(f"puts the jobs of {entry.record.function} back, because {outcome.reason}")
         return outcome
+
+
+def _is_client_closed(error: BaseException) -> bool:
+    """Tell a closed client from an absent Dask scheduler, whose errors are of two kinds at once."""
+    return isinstance(error, Closed) and not isinstance(error, NotRunning | WorkerDied)
 
 
 def _cancel(futures: list[TaskFuture[bytes]], running: bool) -> None:

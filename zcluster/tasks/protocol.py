@@ -140,6 +140,10 @@ FORKED: Final = "forked "
 """Begins the definition name of a program whose runners workers ask its fork server for. The address follows."""
 GRACE: Final = "grace"
 """In `Options.extra`: the nanoseconds that a stopping worker gives a replica, or a task if that is more than usual."""
+JOB_STORE: Final = "job store"
+"""In `Options.extra`, on Dask and Ray: the pickled client of the job that the task runs, in hexadecimal digits."""
+ONE_THREAD: Final = "one thread"
+"""In `Options.extra`, on Dask: each worker runs all such tasks in the same thread."""
 NAME_MAX: Final = 200
 """Maximum length of a display name, in characters."""
 BACKOFF_NS_MAX: Final = 3_600_000 * MS
