@@ -226,7 +226,10 @@ class Server:
         is_sent = call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
         is_unread = not is_sent or (call.sender is not None and call.sender.is_closed)
         if is_unread and outcome.status == RAISED:
-            unseen.report(self._forks, f"the call of {self._name(call)}() by process {call.caller.pid}", outcome.data)
+            self._report_unread(call, outcome.data)
+
+    def _report_unread(self, call: IncomingCall, failure: bytes) -> None:
+        unseen.report(self._forks, f"the call of {self._name(call)}() by process {call.caller.pid}", failure)
 
     # -- running, in the main thread ----------------------------------------------------------------------------------
     def _construct(self, construct: Callable[[], object]) -> None:
@@ -274,9 +277,9 @@ class Server:
                 f"the result of {self._name(call)}() (a {type(value).__name__}) cannot be pickled: {error}"
             )
             failure.__cause__ = error
-            return failed_call(failure)
+            return self._raised(call, failure)
 
-    def _raised(self, error: BaseException) -> Outcome:
+    def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
         """Return the outcome of a method that raised. Its traceback begins in the method."""
         self._exit_if_forked(error)
         trace = error.__traceback__
@@ -325,7 +328,7 @@ class Server:
         try:
             outcome = self._start_plain(call) if call.steps is None else self._step(call, call.steps)
         except BaseException as error:
-            outcome = self._raised(error)
+            outcome = self._raised(call, error)
         if outcome is not None:
             self._stepping.discard(call)
             self._finish(call, outcome)
@@ -431,7 +434,7 @@ class Server:
                 value = await self._start_sending(call).run(value)
             outcome = self._returned(call, value)
         except BaseException as error:
-            outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else self._raised(error)
+            outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else self._raised(call, error)
         self._finish(call, outcome)
 
     # -- for the monitor, with the channel's lock ---------------------------------------------------------------------

@@ -12,6 +12,7 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
     handle, routing         the caller's side; `rebalancing` chooses the calls that move
     keeper, scaling         the deployment's side; `publishing` writes its records, and `release` ends old code
     records, overview       the store's keys, and their summary for `status`
+    figures, error_log      the counts and times of calls, and the log of their errors
     backend                 the interface that a cluster and Ray implement; `threads` limits a replica's threads
     cluster, replica, gauge that interface for a cluster; Ray's is `adapters.ray.services`
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
@@ -10,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
 import msgspec
 
 from zcluster.apps.parts import declaration_of, declared
-from zcluster.base.histogram import Histogram
 from zcluster.errors import Conflict
 from zcluster.platform.clock import monotonic_ns
-from zcluster.services.records import LATENCY_MS, Counts
+from zcluster.services.figures import UNKNOWN_METHOD, Tally
+from zcluster.services.records import CallCounts, Counts, MethodCounts
 from zcluster.services.threads import limit_threads
+from zcluster.shipping.payload import exception_texts
 
 if TYPE_CHECKING:
     from zcluster.apps.parts import Host
@@ -56,31 +58,57 @@ class Reading(msgspec.Struct, frozen=True):
     is_leaving: bool = False
     earlier: int = 0
 
+    def by_method(self) -> dict[str, MethodCounts]:
+        return {UNKNOWN_METHOD: MethodCounts(CallCounts(*msgspec.structs.astuple(self.counts)))}
+
+
+class DetailedReading(Reading, frozen=True):
+    """A reading for a keeper that asks for it. With `apps.run`, a keeper and its replicas may be of two releases."""
+
+    methods: dict[str, MethodCounts] = {}
+
+    def by_method(self) -> dict[str, MethodCounts]:
+        return self.methods
+
 
 class Meter:
     """Counts the calls of one replica. Its owner provides the locking."""
 
-    def __init__(self) -> None:
+    def __init__(self, methods: Iterable[str]) -> None:
         self.load = 0
-        self._errors = 0
-        self._latency = Histogram(LATENCY_MS)
-        self._arrivals_ns = 0  # the sum of the times of arrival of the unanswered calls
+        self._methods = frozenset(methods)
+        self._tallies: defaultdict[str, Tally] = defaultdict(Tally)
+        self._balance_ns = 0  # the sum of the times of departure, less that of the times of arrival
 
     def arrived(self, at_ns: int) -> None:
         self.load += 1
-        self._arrivals_ns += at_ns
+        self._balance_ns -= at_ns
 
-    def answered(self, arrived_at_ns: int, has_failed: bool) -> None:
+    def handed_back(self) -> None:
+        """Note that a call has left for another replica, which will count it."""
         self.load -= 1
-        self._arrivals_ns -= arrived_at_ns
-        self._errors += has_failed
-        self._latency.add(monotonic_ns() - arrived_at_ns)
+        self._balance_ns += monotonic_ns()
 
-    def read(self, pid: int) -> Reading:
+    def answered(self, method: str, submitted_at_ns: int, begun_at_ns: int, failure: bytes | None) -> None:
+        """Count a call. `begun_at_ns` is 0 if it never began, and `failure` comes from `dump_exception`."""
+        now = monotonic_ns()
+        self.load -= 1
+        self._balance_ns += now
+        tally = self._tallies[method if method in self._methods else UNKNOWN_METHOD]
+        tally.add_call(submitted_at_ns, begun_at_ns, now)
+        if failure is not None:
+            tally.add_error(*exception_texts(failure))
+
+    def read(self, pid: int, is_detailed: bool = True) -> Reading:
         """Return the present load and the totals so far. Nothing is reset."""
-        now, latency = monotonic_ns(), self._latency
-        load_ns = latency.sum + self.load * now - self._arrivals_ns
-        return Reading(pid, now, self.load, load_ns, Counts(self._errors, tuple(latency.counts), latency.sum))
+        now = monotonic_ns()
+        methods = {name: tally.read() for name, tally in self._tallies.items()}
+        total = sum((method.counts for method in methods.values()), CallCounts())
+        counts = Counts(total.errors, total.latency, total.latency_sum_ns)
+        load_ns = self._balance_ns + self.load * now
+        if is_detailed:
+            return DetailedReading(pid, now, self.load, load_ns, counts, methods=methods)
+        return Reading(pid, now, self.load, load_ns, counts)
 
 
 class Blueprint(NamedTuple):

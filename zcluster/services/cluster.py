@@ -230,7 +230,7 @@ class ClusterReplica:
         self.address = actor.id
 
     def probe(self, question: Question) -> Future[Reading]:
-        return self._actor.call(PROBE, (question,), {})
+        return self._actor.call(PROBE, (question,), {"detailed": True})
 
     def end(self, cause: str) -> None:
         control.end(self._actor.find_cluster(), self.address, cause)

@@ -15,6 +15,7 @@ import logging
 import os
 import threading
 import time
+from collections import deque
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal
@@ -29,8 +30,9 @@ from zcluster.jobs.processes import NotReady
 from zcluster.platform.clock import monotonic
 from zcluster.services import records
 from zcluster.services.backend import Blueprint, Launcher, Question, Reading, ReplicaRef
+from zcluster.services.figures import History
 from zcluster.services.publishing import Publisher
-from zcluster.services.records import Counts, ServiceFigures, ServiceRecord
+from zcluster.services.records import MethodCounts, ServiceFigures, ServiceRecord
 from zcluster.services.release import UNUSED, Usage, release_of
 from zcluster.services.scaling import Scaler
 from zcluster.shipping.payload import RemoteTraceback
@@ -112,7 +114,9 @@ class Keeper(Part):
         self._is_finished = False  # it is draining, and its release needs it no longer
         self._has_drained = threading.Event()
         self._reports: dict[str, int] = {}  # of waiting calls, by the end of their keys
-        self._counts = Counts()  # of the replicas that have ended
+        self._unserved: deque[dict[str, MethodCounts]] = deque()  # the callers' reports, for the next step
+        self._seen_reports: set[str] = set()
+        self._history = History()
         self._restarts = 0
         self._failures = 0  # in a row
         self._failure: NotReady | None = None  # the latest
@@ -361,7 +365,7 @@ class Keeper(Part):
 
         self._replicas.remove(replica)
         if replica.reading is not None:
-            self._counts += replica.reading.counts
+            self._history.add_final(replica.reading.by_method())
         self._endings = [ending for ending in self._endings if ending.is_alive()]
         self._endings.append(threading.Thread(target=end, name="zcluster-end-replica", daemon=True))
         self._endings[-1].start()
@@ -372,6 +376,9 @@ class Keeper(Part):
         ready = self._in_state("ready")
         readings = [replica.reading for replica in self._replicas if replica.reading is not None]
         problem = self._problem(now)
+        while self._unserved:
+            self._history.add_final(self._unserved.popleft())
+        methods = self._history.observe((reading.by_method() for reading in readings), now)
         record = ServiceRecord(
             name=service.name,
             module=self._host.module,
@@ -392,7 +399,9 @@ class Keeper(Part):
             pids=tuple(replica.reading.pid for replica in ready if replica.reading is not None),
             load=self._waiting + sum(reading.load for reading in readings),
             restarts=self._restarts,
-            counts=sum((reading.counts for reading in readings), self._counts),
+            counts=self._history.service.total,
+            recent=self._history.service.recent,
+            methods=methods,
             problem=problem,
         )
         self._publisher.publish(record, figures, now)
@@ -418,11 +427,14 @@ class Keeper(Part):
                 time.sleep(steps.POLL_S)
 
     def _read_waiting(self) -> steps.Steps[None]:
-        """Read the callers' reports of waiting calls, wake the keeper, and wait until the reports change."""
+        """Read the callers' reports of waiting and unserved calls, wake the keeper, and wait for a change."""
         prefix = records.waiting_prefix(self._service.name)
         revision = yield from steps.current_revision()
         reports = yield lambda kv, seconds: kv.list(prefix, timeout=seconds)
         self._reports = {key.removeprefix(prefix): int(count) for key, count in reports.items() if count.isdigit()}
+        new = [value for key, value in reports.items() if key not in self._seen_reports]
+        self._unserved.extend(records.decode_all(new, dict[str, MethodCounts]))
+        self._seen_reports = set(reports)
         self._wake.set()
         yield steps.Change(prefix, revision, stop=lambda: self._is_stopped, stop_check_s=IDLE_STEP_S)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from zcluster.services import records
-from zcluster.services.records import LATENCY_MS, ServiceFigures, ServiceRecord
+from zcluster.services.records import LATENCY_MS, MethodFigures, ServiceFigures, ServiceRecord
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
@@ -21,12 +21,13 @@ class ServiceInfo(msgspec.Struct, frozen=True, kw_only=True):
         replicas: the number of those that take calls; `pids` has their processes.
         starting: the number of those whose constructors are running.
         load: the unanswered calls, including those that wait in their callers.
-        calls: the answered calls, of which `errors` have raised an exception.
+        calls: the calls that have ended, of which `errors` have failed.
         restarts: how many replicas have died or failed to start.
-        latency_p50_s, latency_p99_s: the upper bounds of the buckets of these percentiles; 0 without calls.
-        latency_counts: the calls by their time in the replica. The bounds are `records.LATENCY_MS`, and the last
+        latency_p50_s, latency_p99_s: of the recent calls; see `percentile_s`.
+        latency_counts: the calls by their time since the submit. The bounds are `records.LATENCY_MS`, and the last
             count is of the longer ones.
         problem: why replicas cannot start, keep dying or do not answer; empty if all is well.
+        methods: those that have been called, by name.
     """
 
     name: str
@@ -45,6 +46,7 @@ class ServiceInfo(msgspec.Struct, frozen=True, kw_only=True):
     latency_counts: tuple[int, ...]
     latency_sum_ns: int
     problem: str
+    methods: dict[str, MethodFigures] = {}
 
 
 def describe_services(kv: KV, timeout: float = 10) -> list[ServiceInfo]:
@@ -66,6 +68,7 @@ def describe_services(kv: KV, timeout: float = 10) -> list[ServiceInfo]:
 
 def _describe(record: ServiceRecord, figures: ServiceFigures) -> ServiceInfo:
     counts = figures.counts
+    recent = figures.recent or counts
     return ServiceInfo(
         name=record.name,
         module=record.module,
@@ -78,15 +81,17 @@ def _describe(record: ServiceRecord, figures: ServiceFigures) -> ServiceInfo:
         calls=counts.calls,
         errors=counts.errors,
         restarts=figures.restarts,
-        latency_p50_s=_percentile_s(counts.latency, 0.5),
-        latency_p99_s=_percentile_s(counts.latency, 0.99),
+        latency_p50_s=percentile_s(recent.latency, 0.5),
+        latency_p99_s=percentile_s(recent.latency, 0.99),
         latency_counts=counts.latency,
         latency_sum_ns=counts.latency_sum_ns,
         problem=figures.problem,
+        methods=figures.methods,
     )
 
 
-def _percentile_s(counts: tuple[int, ...], fraction: float) -> float:
+def percentile_s(counts: tuple[int, ...], fraction: float) -> float:
+    """Return the upper bound of the bucket in which a percentile lies, or 0 without calls."""
     if not any(counts):
         return 0.0
     rank = fraction * sum(counts)

@@ -4,6 +4,7 @@
                       figures/KEEPER    ServiceFigures
                       waiting/NAME/ID   the number of calls that wait in one process, as decimal text. For calls within
                                         a retired release, ID begins with its program and a slash
+                      waiting/NAME/ID   or MethodCounts by name, of calls that ended in their caller; a new ID each time
 
 During a deploy a service has several keepers, and that of a killed program lingers until its lease ends. `current`
 chooses among them. Values are JSON objects, so that a release can add fields.
@@ -11,7 +12,8 @@ chooses among them. Values are JSON objects, so that a release can add fields.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import operator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Final, Literal, TypeVar
 from urllib.parse import quote
@@ -24,6 +26,7 @@ ROOT: Final = "zcluster/services/"
 REPLICAS: Final = f"{ROOT}replicas/"
 FIGURES: Final = f"{ROOT}figures/"
 LATENCY_MS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 60_000)
+_NO_CALLS: Final = (0,) * (len(LATENCY_MS) + 1)
 
 
 def waiting_prefix(name: str) -> str:
@@ -76,19 +79,78 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """Answered calls. `latency` counts them by the buckets of LATENCY_MS, from arrival in the replica to the answer."""
+    """The part of `CallCounts` that older keepers and replicas know. They pickle it, so it can get no new field."""
 
     errors: int = 0
-    latency: tuple[int, ...] = (0,) * (len(LATENCY_MS) + 1)
+    latency: tuple[int, ...] = _NO_CALLS
     latency_sum_ns: int = 0
+
+
+class CallCounts(Counts, frozen=True):
+    """Calls that have ended.
+
+    Attributes:
+        latency: the calls by the buckets of LATENCY_MS, from the submit to the end.
+        wait, run: the same for the times before and after a call's start. `run` lacks those that never began.
+        unserved: those that never began, or were cut off by the death of their replica.
+        refused: those of the unserved that got Busy. They have no times, which would make an overload look fast.
+    """
+
+    wait: tuple[int, ...] = _NO_CALLS
+    wait_sum_ns: int = 0
+    run: tuple[int, ...] = _NO_CALLS
+    unserved: int = 0
+    refused: int = 0
 
     @property
     def calls(self) -> int:
-        return sum(self.latency)
+        return sum(self.latency) + self.refused
 
-    def __add__(self, other: Counts) -> Counts:
-        latency = tuple(map(sum, zip(self.latency, other.latency, strict=True)))
-        return Counts(self.errors + other.errors, latency, self.latency_sum_ns + other.latency_sum_ns)
+    @property
+    def run_sum_ns(self) -> int:
+        return self.latency_sum_ns - self.wait_sum_ns
+
+    def __add__(self, other: CallCounts) -> CallCounts:
+        return self._combine(operator.add, other)
+
+    def __sub__(self, other: CallCounts) -> CallCounts:
+        return self._combine(operator.sub, other)
+
+    def _combine(self, operation: Callable[[int, int], int], other: CallCounts) -> CallCounts:
+        return CallCounts(
+            errors=operation(self.errors, other.errors),
+            latency=tuple(map(operation, self.latency, other.latency)),
+            latency_sum_ns=operation(self.latency_sum_ns, other.latency_sum_ns),
+            wait=tuple(map(operation, self.wait, other.wait)),
+            wait_sum_ns=operation(self.wait_sum_ns, other.wait_sum_ns),
+            run=tuple(map(operation, self.run, other.run)),
+            unserved=operation(self.unserved, other.unserved),
+            refused=operation(self.refused, other.refused),
+        )
+
+
+class LastError(msgspec.Struct, frozen=True):
+    """The latest error of a method, shortened. `at_ms` is the time of day. The traceback may be empty."""
+
+    at_ms: int
+    text: str
+    traceback: str
+
+
+class MethodCounts(msgspec.Struct, frozen=True):
+    """The calls of one method that a replica or a caller has ended."""
+
+    counts: CallCounts
+    last_error: LastError | None = None
+
+
+class MethodFigures(msgspec.Struct, frozen=True):
+    """All calls of one method. `recent` has those of the minute up to the latest, which ended at `last_call_ms`."""
+
+    counts: CallCounts
+    recent: CallCounts
+    last_call_ms: int
+    last_error: LastError | None = None
 
 
 class ServiceFigures(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,8 +163,10 @@ class ServiceFigures(msgspec.Struct, frozen=True, kw_only=True):
     pids: tuple[int, ...] = ()
     load: int = 0
     restarts: int = 0
-    counts: Counts = Counts()
+    counts: CallCounts = CallCounts()
     problem: str = ""
+    recent: CallCounts | None = None  # older keepers have neither this nor the methods
+    methods: dict[str, MethodFigures] = {}
 
 
 def decode_all(values: Iterable[bytes], kind: type[T]) -> Iterator[T]:

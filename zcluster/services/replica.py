@@ -42,6 +42,7 @@ from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
+from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
 from zcluster.services.surrounding import Methods
 from zcluster.shipping import payload
@@ -72,12 +73,14 @@ class ReplicaServer(Server):
         self._words = self._gauge.words
         self._free_slots = list(range(gauge.SLOTS, 0, -1))
         self._unsent_slots: list[tuple[int, deque[memoryview]]] = []  # of answers that have not left the process
-        self._meter = Meter()
+        self._meter = Meter(self._methods)
+        self._error_log = ErrorLog(blueprint.name)
         self._accepted: dict[IncomingCall, int] = {}  # the time of arrival
         self._begun: dict[IncomingCall, tuple[int, int]] = {}  # the slot, or 0; and the time
         self._surrounded: Methods | None = None
         self._batched: dict[str, BatchedMethod] = {}
         self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
+        self._retried_at: dict[str, int] = {}  # when an item of each batched method was last tried alone
         self._timer: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._foreign: dict[Caller, str] = {}  # those with another version of Python
@@ -89,6 +92,7 @@ class ReplicaServer(Server):
         self._is_draining = False  # it begins none
         self._earlier: set[IncomingCall] = set()  # those that it had kept when it retired
         self._is_leaving = self._keeper_knows = False  # the worker's signal has come; a probe's answer has said so
+        self._keeper_wants_details = False
         self._grace_s = blueprint.grace_s
         self._files = ActorFiles(Path(startup.directory))
         super().__init__(cls, listeners, actor_id)
@@ -96,6 +100,7 @@ class ReplicaServer(Server):
 
     def close(self) -> None:
         super().close()
+        self._error_log.end_period()
         self._batched.clear()
         self._surrounded = None
 
@@ -167,10 +172,10 @@ class ReplicaServer(Server):
         if self._foreign and call.caller in self._foreign and has_bytecode(outcome.data, outcome.buffers):
             outcome = self._wrong_python(call, "outcome")
         arrived_at = self._accepted.pop(call, None)
-        if arrived_at is not None:  # before the answer, so that the caller's next call sees the new load
-            self._meter.answered(arrived_at, outcome.status == RAISED)
-            self._words[LOAD] = self._meter.load
         slot, begun_at = self._begun.pop(call, (0, 0))
+        if arrived_at is not None:  # before the answer, so that the caller's next call sees the new load
+            self._count(call.request, outcome, arrived_at, begun_at)
+            self._words[LOAD] = self._meter.load
         if begun_at:
             self._words[PROGRESS] = arrived_at or 0
             if self._is_queue_waiting:
@@ -181,6 +186,18 @@ class ReplicaServer(Server):
             self._unsent_slots.append((slot, unsent))
         elif slot:
             self._free_slots.append(slot)
+
+    def _count(self, request: Request, outcome: Outcome, arrived_at: int, begun_at: int) -> None:
+        if outcome is _HANDED_BACK:
+            self._meter.handed_back()
+            return
+        submitted_at = arrived_at  # an older caller does not tell
+        if request.context is not None and 0 < request.context.submitted_at_ns < arrived_at:
+            submitted_at = request.context.submitted_at_ns
+        self._meter.answered(request.method, submitted_at, begun_at, outcome.data if outcome.status == RAISED else None)
+
+    def _report_unread(self, call: IncomingCall, failure: bytes) -> None:
+        """Do nothing, because `_raised` has logged the error."""
 
     def _wrong_python(self, call: IncomingCall, what: str) -> Outcome:
         return failed_call(
@@ -193,7 +210,8 @@ class ReplicaServer(Server):
 
     def _on_probe(self, caller: Caller, request: Request) -> None:
         """Retire or drain if asked to, and answer the keeper. "when called" stays unanswered while there is no load."""
-        (question,), _ = load_arguments(request.data, None)
+        (question,), options = load_arguments(request.data, None)
+        self._keeper_wants_details = "detailed" in options
         if question in ("retire", "drain"):
             self._is_draining |= question == "drain"
             self._retire()
@@ -210,9 +228,9 @@ class ReplicaServer(Server):
         self._free_slots += [slot for slot, unsent in self._unsent_slots if slot and not unsent]
         self._unsent_slots = [(slot, unsent) for slot, unsent in self._unsent_slots if unsent]
         self._foreign = {other: python for other, python in self._foreign.items() if not other.has_gone or other.calls}
-        reading = self._meter.read(os.getpid())
+        reading = self._meter.read(os.getpid(), self._keeper_wants_details)
         running = [
-            (reading.at_ns - (self._begun[call][1] if call.sender is None else call.arrived_at), call.request.method)
+            (reading.at_ns - self._running_since(call), call.request.method)
             for call in self._running
             if call in self._begun and (call.sender is None or self._loop is None)
         ]
@@ -229,6 +247,13 @@ class ReplicaServer(Server):
             earlier=len(self._earlier),
         )
         caller.connection.send(Reply(number, RETURNED, payload.dump(reading, dump_standalone)[0], []))
+
+    def _running_since(self, call: IncomingCall) -> int:
+        """Return when a call's `timeout` began. Each step of a generator and each attempt of a batch gets all of it."""
+        if call.sender is not None:
+            return call.arrived_at
+        _, begun_at = self._begun[call]
+        return max(begun_at, self._retried_at.get(call.request.method, 0))
 
     # -- being ended --------------------------------------------------------------------------------------------------
     def _delay_interrupt(self) -> None:
@@ -284,6 +309,12 @@ class ReplicaServer(Server):
         name = call.request.method
         chosen = convert(getattr(self._instance, name), args, kwargs, name in self._batched)
         return chosen.args, dict(chosen.kwargs)
+
+    def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
+        outcome = super()._raised(call, error)
+        if not isinstance(error, interrupt.Interrupted):
+            self._error_log.report(call.request.method, error)
+        return outcome
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
         """Begin and return the next call that may run, or the first of a batch. None if the caller must wait."""
@@ -427,13 +458,13 @@ class ReplicaServer(Server):
             try:
                 items.append(method.item(*self._load_arguments(call)))
             except Exception as error:
-                self._finish(call, self._raised(error))
+                self._finish(call, self._raised(call, error))
             else:
                 calls.append(call)
                 spare_buffers.append(spare)
 
         def original(index: int) -> Item:
-            self._restart_timeouts(calls[index:])
+            self._retried_at[name] = monotonic_ns()
             calls[index].buffers = spare_buffers[index]
             return method.item(*self._load_arguments(calls[index]))
 
@@ -441,17 +472,9 @@ class ReplicaServer(Server):
             if result.error is None:
                 self._finish(calls[index], self._returned(calls[index], result.value))
             else:
-                self._finish(calls[index], self._raised(result.error))
+                self._finish(calls[index], self._raised(calls[index], result.error))
 
         return Batch(items, original, answer)
-
-    def _restart_timeouts(self, calls: list[IncomingCall]) -> None:
-        """Give the next attempt of a batch's calls the whole `timeout`."""
-        now = monotonic_ns()
-        with self.channel.lock:
-            for call in calls:
-                slot, _ = self._begun[call]
-                self._begun[call] = slot, now
 
     @contextmanager
     def _open_runner(self) -> Iterator[asyncio.Runner]:

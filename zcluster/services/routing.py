@@ -9,8 +9,8 @@ first, including one that starts later. It recalls those that wait in a busy rep
 lock guards everything here.
 
 `Routes` has two threads, which run only while they are needed. One follows the records in the store. The other
-recalls calls, ends those that have waited too long, and reports the waiting ones to the keepers. Outdated records do no
-harm, because a replica that should get no calls hands them back, or is dead.
+recalls calls, ends those that have waited too long, and reports waiting and unserved ones to the keepers. Outdated
+records do no harm, because a replica that should get no calls hands them back, or is dead.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from zcluster.coordination import steps
 from zcluster.errors import ActorDied, Busy, Closed, Error, Timeout, UnknownService
 from zcluster.guest.threads import keep_running
@@ -32,6 +34,7 @@ from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.services import backend as backends
 from zcluster.services import rebalancing, records
 from zcluster.services.backend import Gauge, ServiceBackend
+from zcluster.services.figures import UNKNOWN_METHOD, Tally
 from zcluster.services.records import Interface, ServiceRecord
 from zcluster.tasks.router.policy import POLICIES, LeastLoaded, Policy
 from zcluster.transport import liveness
@@ -69,6 +72,7 @@ class RoutedCall(ABC):
         lost_by: the latest replica that has lost it, and when that one first did.
         is_recalled: `target` was asked to hand it back.
         is_internal: this process is a replica of the same release as `target`.
+        is_counted: it is among the route's `unserved`.
     """
 
     method: str
@@ -83,6 +87,7 @@ class RoutedCall(ABC):
     sent_at_ns: int = 0
     is_recalled: bool = False
     is_internal: bool = False
+    is_counted: bool = False
 
     @abstractmethod
     def begin(self) -> ActorFuture[Any]:
@@ -142,6 +147,7 @@ class Route:
     Attributes:
         record: the one that the calls follow; None if there is none, or none has been read yet.
         waiting_count: the calls that no replica has.
+        unserved: by method, the calls that have ended without a replica's answer and are not reported yet.
     """
 
     def __init__(self, routes: Routes, name: str) -> None:
@@ -150,6 +156,7 @@ class Route:
         self.record: ServiceRecord | None = None
         self.interface = _UNKNOWN
         self.waiting_count = 0
+        self.unserved: defaultdict[str, Tally] = defaultdict(Tally)
         self._waiting: defaultdict[str, OrderedDict[RoutedCall, None]] = defaultdict(OrderedDict)
         self._targets: list[Target] = []
         self._policy: Policy = LeastLoaded()
@@ -169,12 +176,11 @@ class Route:
             self.routes.follow()
         unanswered = self.waiting_count + self._load()
         if unanswered >= self.interface.max_calls:
-            call.refuse(
-                Busy(
-                    f"the service {self.name} has {unanswered:,} unanswered calls, and its limit is max_calls="
-                    f"{self.interface.max_calls}. This call was not made; try again later, or add replicas"
-                )
+            error = Busy(
+                f"the service {self.name} has {unanswered:,} unanswered calls, and its limit is max_calls="
+                f"{self.interface.max_calls}. This call was not made; try again later, or add replicas"
             )
+            self._refuse(call, error)
         elif self.waiting_count or (target := self._choose(call.method)) is None:
             self._hold(call, is_first=False)
         else:
@@ -186,6 +192,7 @@ class Route:
             if call in self._waiting.get(call.method, ()):
                 del self._waiting[call.method][call]
                 self.waiting_count -= 1
+                self._count_unserved(call, None)
             return
         self._detach(call)
         if self.waiting_count:
@@ -214,18 +221,42 @@ class Route:
     def send_again(self, call: RoutedCall) -> None:
         """Send a call that was taken back, unless an unreachable replica has kept it for all of its timeout."""
         if call.lost_by is not None and monotonic() - call.lost_by[1] > max(call.timeout_s, AVOID_S):
-            call.refuse(self._timeout(call))
+            self._refuse(call, self._timeout(call))
         else:
             self._hold(call, is_first=True)
 
     def death(self, call: RoutedCall, cause: object) -> ActorDied:
-        """Return the error for a call that was running in a replica that died."""
+        """Count a call that was running in a replica that died, and return its error."""
         advice = "To have such calls repeated, set retries"
         if call.retried:
             advice = f"It was sent {call.retried + 1} times"
-        return ActorDied(
+        error = ActorDied(
             f"this call of {self.name}.{call.method}() was cut off, and may have had an effect: {cause}. {advice}"
         )
+        self._count_unserved(call, error)
+        return error
+
+    def _refuse(self, call: RoutedCall, error: Error) -> None:
+        self._count_unserved(call, error)
+        call.refuse(error)
+
+    def _count_unserved(self, call: RoutedCall, error: Error | None) -> None:
+        """Count a call that ends without a replica's answer, if there is a keeper to tell. None means cancelled."""
+        if call.is_counted or self.record is None:
+            return
+        assert call.context is not None
+        call.is_counted = True
+        tally = self.unserved[call.method if call.method in self.interface.windows else UNKNOWN_METHOD]
+        if isinstance(error, Busy):
+            tally.add_refused()
+        elif isinstance(error, ActorDied):
+            tally.add_cut_off(call.context.submitted_at_ns, call.sent_at_ns, monotonic_ns())
+        else:
+            tally.add_call(call.context.submitted_at_ns, 0, monotonic_ns())
+        if error is not None:
+            tally.add_error(repr(error))
+        with suppress(RuntimeError):  # no thread can start while the program exits
+            self.routes.watch_waiting()
 
     def _hold(self, call: RoutedCall, is_first: bool) -> None:
         """Add a call to the waiting ones, in front if `is_first`, and send those for which a replica has room."""
@@ -394,7 +425,7 @@ class Route:
             if is_unknown and waited_s >= min(UNKNOWN_S, call.timeout_s):
                 call.refuse(self._unknown())
             elif waited_s >= call.timeout_s:
-                call.refuse(self._timeout(call))
+                self._refuse(call, self._timeout(call))
 
     def _unknown(self) -> UnknownService:
         names = ", ".join(sorted({record.name for record in self.routes.records}))
@@ -441,6 +472,7 @@ class Routes:
         self._routes: dict[str, Route] = {}
         self._kv: KV | None = None
         self._used_at = 0.0
+        self._unserved_reported_at = 0.0
         self._is_watching = False
         self._check_now = threading.Event()
         self._id = os.urandom(6).hex()
@@ -532,7 +564,8 @@ class Routes:
                     route.check(now)
                     if route.rebalance():
                         rebalance_until = now + LINGER_S
-                if not routes and not is_first and now >= rebalance_until:
+                has_news = self.store_error is None and any(route.unserved for route in self._routes.values())
+                if not routes and not has_news and not is_first and now >= rebalance_until:
                     self._is_watching = False
                     return
                 backlog = {
@@ -541,17 +574,32 @@ class Routes:
                     if route.waiting_count and route.record is not None and not (is_first and route.has_replica())
                 }
             for key, count in backlog.items():
-                if self.is_current and now >= reported_at.get(key, 0.0) + REPORT_S and self._report(key, count):
+                is_due = now >= reported_at.get(key, 0.0) + REPORT_S
+                if self.is_current and is_due and self._report(key, b"%d" % count):
                     reported_at[key] = now
+            if has_news and self.is_current and now >= self._unserved_reported_at + REPORT_S:
+                self._unserved_reported_at = now
+                self._report_unserved()
             is_first = False
             self._check_now.wait(REBALANCE_S if now < rebalance_until else CHECK_S)
 
-    def _report(self, key: str, count: int) -> bool:
-        """Store a number of waiting calls for the keeper, with a short ttl. Return whether that has succeeded."""
-        with suppress(Error):  # the next check tries again
+    def _report_unserved(self) -> None:
+        """Hand the counts of the unserved calls to the keepers. A failed write is not repeated: it may have arrived."""
+        reports = {}
+        with self.lock:
+            for route in self._routes.values():
+                if route.unserved:
+                    reports[route.name] = {method: tally.read() for method, tally in route.unserved.items()}
+                    route.unserved.clear()
+        for name, methods in reports.items():
+            self._report(records.waiting_prefix(name) + os.urandom(8).hex(), msgspec.json.encode(methods))
+
+    def _report(self, key: str, value: bytes) -> bool:
+        """Store a report for the keeper, with a short ttl. Return whether that has succeeded."""
+        with suppress(Error):
             kv = self._kv
             if kv is not None:
-                kv.put(key, b"%d" % count, ttl=REPORT_TTL_S, timeout=REPORT_S)
+                kv.put(key, value, ttl=REPORT_TTL_S, timeout=REPORT_S)
                 return True
         return False
 

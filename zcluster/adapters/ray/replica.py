@@ -25,12 +25,20 @@ from zcluster.release.moved import keep_pickled_names
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
+from zcluster.services.error_log import ErrorLog
 from zcluster.services.surrounding import Methods
 from zcluster.shipping.calls import run_coroutine
+from zcluster.shipping.payload import dump_exception
 
 
 class HandedBack:
     """The result of a call that a draining replica has not begun."""
+
+
+class _Accepted:
+    """An unanswered call. `begun_at_ns` is 0 while it waits."""
+
+    begun_at_ns = 0
 
 
 class _Waiting(NamedTuple):
@@ -40,6 +48,7 @@ class _Waiting(NamedTuple):
     item: Item
     is_alone: bool
     is_refused: Callable[[], bool]
+    accepted: _Accepted
     result: asyncio.Future[Result]
 
 
@@ -63,13 +72,14 @@ class RayReplica:
             name: _Collector(method, partial(self._run_batch, name, method))
             for name, method in batched_methods(self._instance, self._methods, self._surrounded.get).items()
         }
-        self._meter = Meter()
+        self._meter = Meter(self._methods)
+        self._error_log = ErrorLog(self._name)
         self._running: dict[object, tuple[int, str]] = {}  # the time of the start, and the method
         self._was_called = asyncio.Event()
         self._program = blueprint.program
         self._room = asyncio.Semaphore(blueprint.max_ongoing or sys.maxsize)
-        self._accepted: set[object] = set()
-        self._earlier: set[object] | None = None  # the calls that it had when it retired; None until then
+        self._accepted: set[_Accepted] = set()
+        self._earlier: set[_Accepted] | None = None  # the calls that it had when it retired; None until then
         self._is_draining = False
 
     async def call(
@@ -91,17 +101,18 @@ class RayReplica:
         is_refused = partial(self._refuses, program)
         if is_refused():
             return HandedBack()
-        arrived_at, has_failed = monotonic_ns(), True
+        arrived_at = monotonic_ns()
         context = msgspec.msgpack.decode(encoded, type=CallContext) if encoded else CallContext()
         context.submitted_at_ns += arrived_at - sent_at_ns
-        key = object()
-        self._accepted.add(key)
+        accepted = _Accepted()
+        self._accepted.add(accepted)
         self._meter.arrived(arrived_at)
         self._was_called.set()
 
         def begin() -> Any:
             if is_refused():
                 return HandedBack()
+            accepted.begun_at_ns = monotonic_ns()
             return self._surrounded.get(method)(*args, **kwargs)
 
         try:
@@ -109,14 +120,21 @@ class RayReplica:
                 raise no_such_method(self._name, method, self._methods)
             async with self._room:
                 if (collector := self._collectors.get(method)) is not None:
-                    value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused)
+                    value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused, accepted)
                 else:
                     value = await self._run(method, begin)
-            has_failed = False
-            return value
+        except BaseException as error:
+            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(error))
+            if method in self._methods:
+                self._error_log.report(method, error)
+            raise
         finally:
-            self._accepted.remove(key)
-            self._meter.answered(arrived_at, has_failed)
+            self._accepted.remove(accepted)
+        if isinstance(value, HandedBack):
+            self._meter.handed_back()
+        else:
+            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, None)
+        return value
 
     async def call_alone(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], program: str) -> Any:
         """Like `call`, but the call shares no batch."""
@@ -149,7 +167,8 @@ class RayReplica:
         finally:
             self._running.pop(key, None)
 
-    async def _run_batch(self, name: str, method: BatchedMethod, items: list[Item]) -> list[Result]:
+    async def _run_batch(self, name: str, method: BatchedMethod, calls: list[_Waiting]) -> list[Result]:
+        items = [call.item for call in calls]
         results: dict[int, Result] = {}
         copies = items
         if len(items) > 1:  # the method may change its arguments before it raises
@@ -158,7 +177,13 @@ class RayReplica:
             except Exception as error:
                 return [Result(error=error)] * len(items)
         run = method.run_async if self._thread is None else method.run
-        await self._run(name, partial(run, Batch(copies, items.__getitem__, results.__setitem__)))
+
+        def begin() -> Any:
+            for call in calls:
+                call.accepted.begun_at_ns = monotonic_ns()
+            return run(Batch(copies, items.__getitem__, results.__setitem__))
+
+        await self._run(name, begin)
         return [results[index] for index in range(len(items))]
 
     async def probe(self, question: Question) -> Reading:
@@ -169,6 +194,8 @@ class RayReplica:
                 self._earlier = set(self._accepted)
             for collector in self._collectors.values():
                 collector.hand_back()
+        if self._is_draining and not self._meter.load:  # the keeper now ends this replica
+            self._error_log.end_period()
         self._was_called.set()  # an earlier probe waits no longer
         if question == "when called" and not self._meter.load:
             self._was_called.clear()
@@ -188,19 +215,19 @@ def _unwrap(result: Result) -> Any:
 class _Collector:
     """Forms the batches of one method, and has them run one after the other."""
 
-    def __init__(self, method: BatchedMethod, run: Callable[[list[Item]], Awaitable[list[Result]]]) -> None:
+    def __init__(self, method: BatchedMethod, run: Callable[[list[_Waiting]], Awaitable[list[Result]]]) -> None:
         self.method = method
         self._run = run
         self._waiting: list[_Waiting] = []
         self._is_due = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def answer(self, item: Item, is_alone: bool, is_refused: Callable[[], bool]) -> Any:
+    async def answer(self, item: Item, is_alone: bool, is_refused: Callable[[], bool], accepted: _Accepted) -> Any:
         """Add an item to the next batch, and return its result, or HandedBack if the replica refuses it."""
         if is_refused():
             return HandedBack()
         result: asyncio.Future[Result] = asyncio.Future()
-        self._waiting.append(_Waiting(monotonic(), item, is_alone, is_refused, result))
+        self._waiting.append(_Waiting(monotonic(), item, is_alone, is_refused, accepted, result))
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run_batches())
         if is_alone or len(self._waiting) >= self.method.size:
@@ -220,7 +247,7 @@ class _Collector:
             if not batch:
                 await self._wait_until_due()
                 continue
-            for call, result in zip(batch, await self._run([call.item for call in batch]), strict=True):
+            for call, result in zip(batch, await self._run(batch), strict=True):
                 call.result.set_result(result)
             await asyncio.sleep(0)  # other calls get a turn, even if the method never awaits
 
