@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.adapters import adapter_for, check_stream_address, is_address, job_store
+from zcluster.adapters.shared import with_shared_data
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
@@ -72,7 +73,7 @@ class Client(metaclass=HidesInternals):
     _INTERNAL = ("actor_backend", "call_at_close", "cancel_at_close", "for_jobs", "service_backend", "stream_backend")
 
     def __init__(self, spec: ClusterSpec | Systems) -> None:
-        self.systems = spec if isinstance(spec, Systems) else Systems.only(ClusterSystem(spec))
+        self.systems = with_shared_data(spec if isinstance(spec, Systems) else Systems.only(ClusterSystem(spec)))
         self._forks = liveness.forks
         self._closed = False
         self._kv: KV | None = None
@@ -410,7 +411,7 @@ class Client(metaclass=HidesInternals):
     def for_jobs(self) -> Client:
         """Return the client to pickle for jobs. With a separate store, it needs no connection to Dask or Ray."""
         store, tasks, streams = self.systems
-        return self if tasks is store else Client(Systems(store, store, streams))
+        return self if tasks is store or tasks.spec is not None else Client(Systems(store, store, streams))
 
     def scatter(self, value: T) -> T:
         """Send `value` to the workers once. The returned handle stands for it in the arguments of any task.

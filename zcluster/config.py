@@ -4,7 +4,7 @@
         cluster.json                  `ClusterSpec`: written at creation, replaced atomically when it changes
         deployments.json              the deployed job modules, if any (see zcluster.system.deployments)
         lock                          held (flock) by the supervisor
-        keys/                         CURVE keys (tcp only)
+        keys/                         CURVE keys (tcp only), and the addresses of shared data (`up --kv`)
         run/<process>.json            one run file a living process
         logs/<process>.log
         data/<node>/                  the replica's store (see zcluster.storage)
@@ -39,6 +39,8 @@ from zcluster.guest.unfaked import open, os, read_bytes
 from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
+SHARED_DATA_FORMAT: Final = 2
+"""The format of a cluster whose data is in etcd. A release that would use the nodes' data instead cannot open it."""
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
 DIRECTORY_VARIABLE: Final = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE: Final = "ZCLUSTER_NAME"
@@ -177,6 +179,11 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, settings=settings, initial_limits=changed)
 
     @property
+    def shares_data(self) -> bool:
+        """Whether the data is in etcd and NATS. The nodes then serve only the records of this host's services."""
+        return self.format == SHARED_DATA_FORMAT
+
+    @property
     def path(self) -> Path:
         return PosixPath(self.directory)  # `Path()` fails on a client's thread while pyfakefs starts or ends
 
@@ -228,6 +235,8 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
             if not self.ports:
                 raise NotRunning(f"cluster {self.name!r} is not running; start it: {command(self.path)} up")
             return f"tcp://127.0.0.1:{self.ports[f'{process}.{role}']}"
+        if self.shares_data and role == CLIENT and process != "router":
+            role = "host"  # a program that connected before `up --kv` must not reach the hidden data
         return ipc_endpoint(self.socket_directory, f"{process}.{role}")
 
 
@@ -652,7 +661,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         ) from None
     try:
         text = decode_text(raw)
-        if int(msgspec.json.decode(text).get("format", 0)) > FORMAT:
+        if int(msgspec.json.decode(text).get("format", 0)) > SHARED_DATA_FORMAT:
             raise FormatTooNew(f"{path} was written by a newer zcluster; upgrade zcluster to use this cluster")
         spec = _decode(text)
     except (msgspec.MsgspecError, AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:

@@ -2,6 +2,7 @@
 
     systems     what a client is composed of: the interface `System`, and a zcluster cluster as one
     external    the `System` of each adapter
+    shared      the store and the streams of a cluster that was started with `up --kv`
     dask        the task adapter for Dask
     ray/        the task adapter for Ray, and its backends for actors and services
     tasks       the task backend over a task adapter: futures, retries and `map`

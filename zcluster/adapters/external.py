@@ -32,15 +32,17 @@ T = TypeVar("T")
 
 
 class Etcd(System):
-    """Provides the store."""
+    """Provides the store. Without `must_answer`, an absent etcd fails the calls and not the constructor."""
 
     name = ADAPTERS["etcd"].name
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, *, must_answer: bool = True) -> None:
         self.address = address
         self._parsed = etcd_address.parse(address)
         self._closed = False
         self._connect()
+        if not must_answer:
+            return
         try:
             self._backend.check_running()
         except BaseException:

@@ -2,6 +2,7 @@
 
     connect(...)                            store       tasks       streams
     "name"                                  cluster     cluster     cluster
+    "name", after `up --kv … --streams …`   etcd        cluster     NATS
     "etcd://…"                              etcd        -           -
     "dask://…"  or  "ray://…"               -           Dask        -
     "dask://…", kv="etcd://…"               etcd        Dask        -

@@ -22,7 +22,7 @@ import msgspec
 import zmq
 
 from zcluster import config
-from zcluster.admin.directory import prepare_start
+from zcluster.admin.directory import place_data, prepare_start
 from zcluster.base import wire
 from zcluster.base.internals import HidesInternals
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
@@ -35,6 +35,7 @@ from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
+from zcluster.system.shared_data import Addresses
 from zcluster.text.formatting import duration_text
 from zcluster.transport.sockets import Security, SocketPoller, make_socket, open_context
 
@@ -168,8 +169,10 @@ class Control:
         supervisor.exited(START_TIMEOUT_S)
         self.start()
 
-    def start_stopped(self, settings_given: Mapping[str, Any], *, owner: str | None = None) -> bool:
-        """Start a stopped cluster, with new values of changeable settings if any were given.
+    def start_stopped(
+        self, settings_given: Mapping[str, Any], *, owner: str | None = None, data: Addresses | None = None
+    ) -> bool:
+        """Start a stopped cluster, with new values of changeable settings and a new place of its `data`, if given.
 
         Locks admit one command at a time, and keep a supervisor from running while the description changes. So the
         processes match the description, even if another command starts the cluster at the same moment.
@@ -183,7 +186,7 @@ class Control:
             InvalidInput: A setting is invalid.
             Error: The supervisor could not start.
         """
-        return self._prepare_stopped(settings_given, lambda: self.start(owner=owner))
+        return self._prepare_stopped(settings_given, lambda: self.start(owner=owner), data)
 
     def change_stopped(self, settings_given: Mapping[str, Any]) -> bool:
         """Change settings of a stopped cluster, and leave it stopped. Returns and raises as `start_stopped` does."""
@@ -195,7 +198,9 @@ class Control:
 
         return self._prepare_stopped(settings_given, remove_sockets)
 
-    def _prepare_stopped(self, settings_given: Mapping[str, Any], then: Callable[[], bool]) -> bool:
+    def _prepare_stopped(
+        self, settings_given: Mapping[str, Any], then: Callable[[], bool], data: Addresses | None = None
+    ) -> bool:
         """Prepare a start, and return the result of `then`, which runs under the lock. False: it is running."""
         fence.check(self.directory)
         system.require_real_files()
@@ -216,7 +221,9 @@ class Control:
                 except OSError as error:
                     raise run_files.unwritable(self.directory, error) from None
                 try:
-                    prepare_start(spec, settings_given)
+                    prepared = prepare_start(spec, settings_given)
+                    if data is not None:
+                        place_data(prepared, data)
                 finally:
                     run_files.unlock(lock)
                 return then()

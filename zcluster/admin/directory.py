@@ -24,6 +24,7 @@ from zcluster.system import deployments, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ports import allocate
 from zcluster.system.setting_changes import NEVER, WHILE_STOPPED, check_preferred, with_changes
+from zcluster.system.shared_data import Addresses, write_addresses
 
 CHANGEABLE: Final = frozenset(Settings.__struct_fields__) - {"nodes", *NEVER}
 """Settings that can change while a cluster is stopped. The others define the meaning of its data, or its voters."""
@@ -343,6 +344,21 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
     except OSError as error:
         raise run_files.unwritable(spec.path, error) from None
     return prepared
+
+
+def place_data(spec: ClusterSpec, addresses: Addresses) -> None:
+    """Record where a stopped cluster's data is. Needs the locks that `Control.start_stopped` takes.
+
+    Raises:
+        InvalidInput: The cluster's directory cannot be written.
+    """
+    try:
+        if spec.settings.transport == "tcp":  # a program that is still connected must not reach the hidden data
+            _make_keys(spec.path / "keys" / "cluster.key")
+            _set_group(spec.path, spec.settings.group)
+        write_addresses(spec, addresses)
+    except OSError as error:
+        raise run_files.unwritable(spec.path, error) from None
 
 
 def _set_group(directory: Path, group: str) -> None:

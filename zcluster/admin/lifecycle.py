@@ -18,6 +18,7 @@ from zcluster.admin import report
 from zcluster.admin.access import ANSWER_MARGIN_S, Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import (
+    CHANGEABLE,
     check_balance,
     create,
     differences,
@@ -37,6 +38,8 @@ from zcluster.status.records import FORMAT
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
+from zcluster.system.setting_changes import with_changes
+from zcluster.system.shared_data import Addresses, read_addresses
 
 DAMAGED: Final = "damaged"
 """In `clusters`: the description of this one cannot be read."""
@@ -51,6 +54,7 @@ def up(
     progress: Progress | None = None,
     *,
     measured: bool = True,
+    data: Addresses | None = None,
 ) -> tuple[Cluster, dict[str, Any]]:
     """Start a cluster, or find it running; return when it is ready.
 
@@ -60,6 +64,7 @@ def up(
             values of `directory.CHANGEABLE`, and a running one those of the gateway.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
         measured: report the processor time and memory of each process, which takes a slow import.
+        data: a new place for the cluster's data. A running cluster is restarted for it.
 
     Returns:
         The cluster, and what `up --json` prints. Nodes that were killed, stopped or paused run again.
@@ -75,21 +80,16 @@ def up(
     began = monotonic()
     directory = find_directory(name).absolute()
     remove_stale_staging(directory.parent)
-    try:
-        spec = load_spec(directory)
-        created = False
-    except NotRunning:
-        if os.sep in name:
-            raise
-        check_balance(settings_given)
-        spec = _create_or_find(name, settings_given)
-        created = not spec.created
-    else:
-        check_balance(settings_given, spec)
+    created = _create_if_new(name, directory, settings_given)
     gateway_changes = []
     control = Control(directory)
     try:
-        found = control.running() or not control.start_stopped(settings_given)
+        if data is None:
+            read_addresses(load_spec(directory))  # no cluster is ready without them
+            found = control.running() or not control.start_stopped(settings_given)
+        else:
+            _restart_with_data(control, settings_given, data)
+            found = False
         if found:
             spec = load_spec(directory)
             different = differences(spec.settings, settings_given)
@@ -101,7 +101,7 @@ def up(
         cluster = Cluster(directory)
         changed = _bring_back(cluster) if found and not guests.is_guest(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
-        return up(name, settings_given, wait_s, progress, measured=measured)
+        return up(name, settings_given, wait_s, progress, measured=measured, data=data)
     status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
     for setting in gateway_changes:
         change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
@@ -113,6 +113,30 @@ def up(
         status["gateway"] = None
     report = up_report(status, seconds=monotonic() - began, found=found, created=created)
     return cluster, {**report, "started": [], "resumed": [], "gateway_changed": bool(gateway_changes), **changed}
+
+
+def _create_if_new(name: str, directory: Path, settings_given: Mapping[str, Any]) -> bool:
+    """Check the balancing policy, and create the cluster unless it exists. Return whether it is new."""
+    try:
+        spec = load_spec(directory)
+    except NotRunning:
+        if os.sep in name:
+            raise
+        check_balance(settings_given)
+        return not _create_or_find(name, settings_given).created
+    check_balance(settings_given, spec)
+    return False
+
+
+def _restart_with_data(control: Control, settings_given: Mapping[str, Any], data: Addresses) -> None:
+    """Start a cluster with a new place for its data. Settings that would be refused leave a running one running."""
+    spec = load_spec(control.directory)
+    fixed = {name: pair for name, pair in differences(spec.settings, settings_given).items() if name not in CHANGEABLE}
+    if fixed:
+        refuse_differences(spec, fixed, running=control.running())
+    with_changes(spec, settings_given)
+    while not control.start_stopped(settings_given, data=data):
+        Cluster(control.directory).down()
 
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:

@@ -18,6 +18,7 @@ from zcluster.cli.up_foreground import run_in_foreground
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
+    from zcluster.system.shared_data import Addresses
 
 
 SETTING_FLAGS: Final = (
@@ -68,6 +69,13 @@ SETTING_FLAGS: Final = (
 @click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
 @click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
 @click.option(
+    "--kv", metavar="ADDRESS", help="From now on, keep keys and jobs in etcd, at etcd://…, for several hosts."
+)
+@click.option("--streams", metavar="ADDRESS", help="With --kv: keep the streams in NATS JetStream, at nats://….")
+@click.option(
+    "--own-data", is_flag=True, help="Undo --kv and --streams: use the data of the cluster's own nodes again."
+)
+@click.option(
     "--wait",
     "wait_s",
     type=DURATION,
@@ -97,12 +105,19 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     ZCLUSTER_<SETTING>, ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
     An existing cluster keeps its own, with a warning where they differ; to change one: zcluster config set.
 
+    The cluster remembers --kv and --streams. New addresses restart it, and copy no data.
+
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
     """
+    data = None
+    if flags["kv"] is not None or flags["streams"] is not None or flags["own_data"]:
+        from zcluster.cli.up_data import plan_change
+
+        data = plan_change(app, flags["kv"], flags["streams"], flags["own_data"])
 
     def start() -> Cluster:
         given, unused = _settings(app, flags, config_file)
-        return _start(app, given, unused, wait_s, foreground)
+        return _start(app, given, unused, wait_s, foreground, data)
 
     if foreground:
         from zcluster.config import find_directory
@@ -119,13 +134,15 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         raise
 
 
-def _start(app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool) -> Cluster:
+def _start(
+    app: App, given: dict[str, Any], unused: list[str], wait_s: float, foreground: bool, data: Addresses | None
+) -> Cluster:
     """Start the cluster unless it is running, and print the steps and the summary."""
     began = time.monotonic()
     app.transient(f'   starting cluster "{app.name}" …')
     from zcluster.admin import lifecycle
 
-    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json)
+    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json, data=data)
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
     if not report["already_running"]:

@@ -107,6 +107,8 @@ def find_nodes(spec: ClusterSpec) -> dict[ReplicaId, str]:
         fresh = load_spec(spec.directory)
         if fresh.cluster_id != spec.cluster_id:  # a new cluster in the same directory
             return {}
+        if fresh.shares_data != spec.shares_data:
+            return {}
         return _endpoints(fresh)
     except (Error, OSError, KeyError):
         return {}
@@ -118,7 +120,7 @@ def find_successor(spec: ClusterSpec) -> ClusterSpec | None:
         fresh = load_spec(spec.directory)
     except (Error, OSError):
         return None
-    return fresh if fresh.cluster_id != spec.cluster_id else None
+    return fresh if fresh.cluster_id != spec.cluster_id and fresh.shares_data == spec.shares_data else None
 
 
 def why_silent(spec: ClusterSpec) -> str:
@@ -129,6 +131,8 @@ def why_silent(spec: ClusterSpec) -> str:
         return f"{str(error)[0].upper()}{str(error)[1:]}"
     except (Error, OSError):
         return ""
+    if fresh.shares_data != spec.shares_data:
+        return f"Cluster {spec.name!r} now keeps its data in another place; restart this program"
     if fresh.settings.transport == "tcp" and fresh.settings.group != spec.settings.group:
         return f"Cluster {spec.name!r} got new keys when its group was changed; restart this program"
     if fresh.cluster_id == spec.cluster_id and spec.place and fresh.place != spec.place:

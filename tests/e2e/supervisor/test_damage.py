@@ -62,7 +62,7 @@ def test_purge_damaged_cluster(cluster: Cluster, home: Path) -> None:
 
 def test_newer_cluster(cluster: Cluster, home: Path) -> None:
     cluster.down()
-    damage(cluster, (cluster.directory / "cluster.json").read_text().replace('"format": 1', '"format": 2'))
+    damage(cluster, (cluster.directory / "cluster.json").read_text().replace('"format": 1', '"format": 3'))
     with pytest.raises(FormatTooNew):
         up("default", {})
     assert "newer zcluster" in clusters()[0]["problem"]

@@ -202,6 +202,11 @@ class App:
             self.clear_transient()
             self.tell(text + end, color=self.color)
 
+    def warn(self, text: str) -> None:
+        """Print `warning: text` on standard error, even with -q."""
+        self.clear_transient()
+        self.tell(f"warning: {text}\n")
+
     def error(self, text: str) -> None:
         """Print `error: text` on standard error, even with -q. This neither raises nor exits."""
         self.clear_transient()

@@ -69,7 +69,13 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     app.show(f"\n  Python     from zcluster import connect; client = connect({argument})")
     if report.get("gateway") is not None:
         app.show(f"  HTTP       {report['gateway']['error'] or report['gateway']['url']}")
-    app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
+    if cluster.spec.shares_data:
+        from zcluster.system.shared_data import read_addresses
+
+        addresses = read_addresses(cluster.spec)
+        app.show(f"  Data       {addresses}   ({'shared' if addresses.streams else 'shared; no streams'})")
+    else:
+        app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
     if foreground or _is_in_service(cluster):
         app.show(f"\nSee:  {app.command} status")
         return

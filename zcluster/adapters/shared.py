@@ -1,0 +1,95 @@
+"""The store and the streams of a cluster whose data is in etcd and NATS; see `zcluster.system.shared_data`."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Literal
+
+from zcluster.adapters import ADAPTERS
+from zcluster.adapters.systems import System, Systems, running_cluster
+from zcluster.config import ClusterSpec, command
+from zcluster.errors import Closed, NotSupported
+from zcluster.system.shared_data import read_addresses
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.aio import AsyncKV
+    from zcluster.client.kv.blocking import KV
+    from zcluster.streams.backend import StreamBackend
+
+
+class SharedSystem(System):
+    """The etcd or the NATS of a cluster.
+
+    It connects at its first use, so that tasks, actors and services need neither, and a program may fork after
+    `connect`. Its pickle names the cluster, and so holds no password.
+    """
+
+    def __init__(self, host: ClusterSpec, scheme: Literal["etcd", "nats"]) -> None:
+        addresses = read_addresses(host)
+        self.name = ADAPTERS[scheme].name
+        self.address = addresses.kv if scheme == "etcd" else addresses.streams
+        self._host = host
+        self._scheme = scheme
+        self._system: System | None = None
+        self._closed = False
+        self._locks: dict[int, threading.RLock] = {}  # one for each process: a thread may hold it during a fork
+
+    def _connected(self) -> System:
+        with self._locks.setdefault(liveness.forks, threading.RLock()):
+            if self._system is None:
+                self._system = self._connect()
+            return self._system
+
+    def _connect(self) -> System:
+        from zcluster.adapters.external import Etcd, Nats
+        from zcluster.client.session import CLOSED
+
+        if self._closed:
+            raise Closed(CLOSED)
+        if self._scheme == "etcd":
+            return Etcd(self.address, must_answer=False)
+        if not self.address:
+            raise NotSupported(
+                f"cluster {self._host.name!r} keeps its data in etcd, which has no streams; name NATS for them: "
+                f"{command(self._host.path)} up --streams {ADAPTERS['nats'].example}"
+            )
+        return Nats(self.address)
+
+    def open_kv(self) -> KV:
+        return self._connected().open_kv()
+
+    def open_async_kv(self) -> AsyncKV:
+        return self._connected().open_async_kv()
+
+    def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
+        return self._connected().stream_backend(kv, blocking=blocking)
+
+    def close(self) -> None:
+        self._closed = True
+        if self._system is not None:
+            self._system.close()
+
+    def __reduce__(self) -> tuple[Callable[..., System], tuple[Any, ...]]:
+        return _reconnect, (self._host.directory, self._scheme)
+
+
+def _reconnect(directory: str, scheme: Literal["etcd", "nats"]) -> System:
+    cluster = running_cluster(directory)
+    return SharedSystem(cluster.spec, scheme) if cluster.spec.shares_data else cluster
+
+
+def with_shared_data(systems: Systems) -> Systems:
+    """Put etcd and NATS in the place of a cluster that keeps its store and its streams there.
+
+    Raises:
+        InvalidInput: The cluster's file of addresses is missing or damaged.
+        NoPermission: This user may not read that file.
+    """
+    store, tasks, streams = systems
+    if store.spec is not None and store.spec.shares_data:
+        store = SharedSystem(store.spec, "etcd")
+    if streams.spec is not None and streams.spec.shares_data:
+        streams = SharedSystem(streams.spec, "nats")
+    return Systems(store, tasks, streams)

@@ -1,0 +1,121 @@
+"""`up --kv`, `--streams` and `--own-data`: check a new place for a cluster's data, and say what a change hides."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import Final
+from urllib.parse import parse_qsl, urlencode
+
+from zcluster.adapters import ADAPTERS
+from zcluster.admin.cluster import Cluster
+from zcluster.api import Client, connect
+from zcluster.cli.shared.app import App
+from zcluster.errors import Error, InvalidInput, NotRunning
+from zcluster.system.guests import require_owner
+from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
+from zcluster.text.addresses import hide_secrets
+from zcluster.text.formatting import plural
+
+ANSWER_S: Final = 5.0
+
+
+def plan_change(app: App, kv: str | None, streams: str | None, own_data: bool) -> Addresses | None:
+    """Return the new place of the chosen cluster's data, or None if the flags name its present one.
+
+    Raises:
+        InvalidInput: The flags do not go together, an address is malformed, or a server refuses the login.
+        NotRunning: No server answers at a new address.
+        NotSupported: An adapter's packages are not installed.
+        NoPermission: Only the cluster's owner may change it.
+    """
+    if own_data and (kv is not None or streams is not None):
+        raise InvalidInput("--own-data contradicts --kv and --streams")
+    try:
+        cluster = app.cluster()
+    except NotRunning:
+        cluster = None
+    present = OWN_DATA if cluster is None else _readable_addresses(cluster)
+    wanted = OWN_DATA if own_data else _with_flags(present or OWN_DATA, kv, streams)
+    if wanted == present:
+        return None
+    if cluster is not None:
+        require_owner(cluster.directory, "change where its data is")
+    if wanted != OWN_DATA:
+        _try_out(app, wanted)
+    if cluster is not None and cluster.spec.created:
+        _announce(app, cluster, present, wanted)
+    return wanted
+
+
+def _readable_addresses(cluster: Cluster) -> Addresses | None:
+    with suppress(Error):
+        return read_addresses(cluster.spec)
+    return None
+
+
+def _with_flags(present: Addresses, kv: str | None, streams: str | None) -> Addresses:
+    """Replace the addresses whose flags were given."""
+    if kv is None and present == OWN_DATA:
+        raise InvalidInput("--streams needs --kv etcd://…, because the positions of consumer groups are in the store")
+    return Addresses(
+        kv=present.kv if kv is None else _checked("--kv", "etcd", kv),
+        streams=present.streams if streams is None else _checked("--streams", "nats", streams),
+    )
+
+
+def _checked(flag: str, scheme: str, address: str) -> str:
+    """Return an address whose files for TLS are found from any directory."""
+    adapter = ADAPTERS[scheme]
+    if not address.startswith(f"{scheme}://"):
+        raise InvalidInput(f"{flag} takes the address of {adapter.name}, such as {adapter.example}")
+    servers, _, query = address.partition("?")
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    files = {
+        name: os.path.abspath(os.path.expanduser(options[name])) for name in options.keys() & {"ca", "cert", "key"}
+    }
+    if not files:
+        return address
+    return f"{servers}?{urlencode(options | files, safe='/@')}"
+
+
+def _try_out(app: App, addresses: Addresses) -> None:
+    app.transient(f"   connecting to {addresses} …")
+    with connect(addresses.kv, streams=addresses.streams or None) as client:
+        client.kv.get("zcluster", timeout=ANSWER_S)
+        if addresses.streams:
+            client.streams(timeout=ANSWER_S)
+
+
+def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Addresses) -> None:
+    """Warn of the data that the cluster will no longer show, and ask for consent."""
+    if present == OWN_DATA:
+        if contents := _own_contents(cluster):
+            app.warn(
+                f'cluster "{cluster.name}" has data of its own, which will be hidden: {contents}. It stays on disk, '
+                f"and `{app.command} up --own-data` shows it again. To copy it, use `backup` and `restore`"
+            )
+    elif present is not None:
+        for old, new in ((present.kv, wanted.kv), (present.streams, wanted.streams)):
+            if old and hide_secrets(old) != hide_secrets(new):
+                place = hide_secrets(new) or "its own nodes"
+                app.warn(
+                    f'cluster "{cluster.name}" will use {place} in place of {hide_secrets(old)}; no data is copied'
+                )
+    if cluster.running:
+        app.warn("the cluster restarts for this change. Restart your own programs that are connected to it")
+    app.confirm("Go on?")
+
+
+def _own_contents(cluster: Cluster) -> str:
+    """Describe what the cluster's nodes hold. The text is empty if they are known to hold nothing."""
+    if cluster.running:
+        with suppress(Error), Client(cluster.spec) as client:
+            queues = client.jobs.queues(timeout=ANSWER_S)
+            counts = {
+                "key": client.kv.count("", timeout=ANSWER_S),
+                "unfinished job": sum(queue.counts["waiting"] + queue.counts["running"] for queue in queues),
+                "stream": len(client.streams(timeout=ANSWER_S)),
+            }
+            return ", ".join(plural(count, noun) for noun, count in counts.items() if count)
+    return "all keys, jobs and streams that its nodes hold"
