@@ -105,7 +105,8 @@ class Keeper(Part):
         )
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()
-        self._publisher = Publisher(host.client.kv, self._id, self._wake.set)
+        self._kv = host.client.service_backend.open_store()  # this host's, even if the client's data is shared
+        self._publisher = Publisher(self._kv, self._id, self._wake.set)
         self._scaler = Scaler(service.scaling, 0, monotonic())
         self._replicas: list[_Replica] = []
         self._endings: list[threading.Thread] = []
@@ -178,6 +179,7 @@ class Keeper(Part):
         for replica in list(self._replicas):
             self._end(replica, "its program was stopped")
         self._publisher.close()
+        self._kv.close()
         give_up_at = monotonic() + DRAIN_S
         for ending in self._endings:
             ending.join(max(0.0, give_up_at - monotonic()))
@@ -420,7 +422,7 @@ class Keeper(Part):
     def _follow_waiting(self) -> None:
         while not self._is_stopped:
             try:
-                steps.run(self._host.client.kv, self._read_waiting())
+                steps.run(self._kv, self._read_waiting())
             except Closed:
                 return
             except Error:
