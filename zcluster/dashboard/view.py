@@ -12,9 +12,9 @@ from zcluster.events import Event, is_of_this_boot
 from zcluster.status.network import Network
 from zcluster.status.overview import job_functions
 from zcluster.status.plain import Json, plain
-from zcluster.status.records import ActorStatus, ConsumerStatus, NodeStatus, ServiceStatus, Status
+from zcluster.status.records import ActorStatus, ConsumerStatus, MethodStatus, NodeStatus, ServiceStatus, Status
 from zcluster.text import engine_words as words
-from zcluster.text.escaping import escape
+from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import age_text, shorten
 
 ACTORS_LISTED: Final = 50
@@ -98,7 +98,7 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
         "queued": status.queued,
         "tasks_per_s": status.tasks_per_s,
         "actors": {"total": len(actors), "listed": [_describe_actor(actor) for actor in actors[:ACTORS_LISTED]]},
-        "services": [_escape_texts(service) for service in status.services],
+        "services": [_describe_service(service) for service in status.services],
         "consumers": [_escape_texts(consumer) for consumer in status.consumers],
         "job_queues": plain(status.job_queues),
         "job_functions": plain(job_functions(status.job_queues or ())),
@@ -109,9 +109,21 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
     }
 
 
-def _escape_texts(record: ServiceStatus | ConsumerStatus) -> Json:
+def _escape_texts(record: ServiceStatus | MethodStatus | ConsumerStatus) -> Json:
     """Convert a record for the page, with the control characters in users' names and errors made visible."""
     return {name: escape(value) if isinstance(value, str) else value for name, value in plain(record).items()}
+
+
+def _describe_service(service: ServiceStatus) -> Json:
+    return _escape_texts(service) | {"methods": [_describe_method(method) for method in service.methods]}
+
+
+def _describe_method(method: MethodStatus) -> Json:
+    described = _escape_texts(method)
+    error = method.last_error
+    if error is not None:
+        described["last_error"] |= {"text": escape(error.text), "traceback": escape_lines(error.traceback)}
+    return described
 
 
 def _describe_actor(actor: ActorStatus) -> Json:

@@ -23,7 +23,7 @@ from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.status import overview
-from zcluster.status.records import NodeStatus, ProcessStatus, Status, WorkerStatus
+from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
 from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
 from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
@@ -183,6 +183,7 @@ def _of_jobs(status: Status) -> Iterator[Sample]:
         if runner.deployed and runner.module:
             up = runner.state == "running" and not runner.paused
             yield Sample("zcluster_job_deployment_up", (escape(runner.module),), int(up))
+            yield Sample("zcluster_process_restarts", ("", runner.name, "jobs"), runner.restarts)
     for queue in status.job_queues or ():
         name = escape(queue.name)
         yield from _by_label("zcluster_jobs", name, queue.counts)
@@ -235,11 +236,22 @@ def _of_apps(status: Status) -> Iterator[Sample]:
         for metric, value in values.items():
             if value is not None:
                 yield Sample(f"zcluster_service_{metric}", (escape(service.name),), value)
+        for method in service.methods:
+            yield from _of_method((escape(service.name), escape(method.name)), method)
     for consumer in status.consumers:
         labels = (consumer.stream, consumer.group)
         yield Sample("zcluster_consumer_up", labels, int(consumer.problem is None))
         yield Sample("zcluster_consumer_errors", labels, consumer.errors)
         yield Sample("zcluster_consumer_restarts", labels, consumer.restarts)
+
+
+def _of_method(labels: tuple[str, str], method: MethodStatus) -> Iterator[Sample]:
+    yield Sample("zcluster_method_calls", labels, method.calls)
+    yield Sample("zcluster_method_errors", labels, method.errors)
+    yield Sample("zcluster_method_unserved", labels, method.unserved)
+    yield Sample("zcluster_method_call_seconds", labels, method.latency)
+    yield Sample("zcluster_method_wait_seconds", labels, method.wait)
+    yield Sample("zcluster_method_run_seconds", labels, method.run)
 
 
 def _of_streams(spec: ClusterSpec) -> Iterator[Sample]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from zcluster.status.records import ConsumerStatus, ServiceStatus, StreamStatus
+from zcluster.status.records import ConsumerStatus, MethodStatus, RecentCalls, ServiceStatus, StreamStatus
 from zcluster.status.replies import Durations, JobRunner
 from zcluster.text.formatting import shorten
 
 if TYPE_CHECKING:
     from zcluster.services.overview import ServiceInfo
+    from zcluster.services.records import MethodFigures
     from zcluster.streams.groups.info import GroupInfo
     from zcluster.system.deployments import ConsumerReport
 
@@ -69,10 +70,41 @@ def _describe_service(info: ServiceInfo) -> ServiceStatus:
         calls=info.calls,
         errors=info.errors,
         restarts=info.restarts,
-        latency_p50_seconds=info.latency_p50_s if info.calls else None,
-        latency_p99_seconds=info.latency_p99_s if info.calls else None,
+        latency_p50_seconds=info.latency_p50_s or None,
+        latency_p99_seconds=info.latency_p99_s or None,
         latency=Durations(list(LATENCY_MS), list(info.latency_counts), info.latency_sum_ns),
+        methods=[_describe_method(name, info.methods[name]) for name in sorted(info.methods)],
     )
+
+
+def _describe_method(name: str, figures: MethodFigures) -> MethodStatus:
+    from zcluster.services.overview import percentile_s
+    from zcluster.services.records import LATENCY_MS
+
+    counts, recent = figures.counts, figures.recent
+    return MethodStatus(
+        name=name,
+        calls=counts.calls,
+        errors=counts.errors,
+        unserved=counts.unserved,
+        last_call_ms=figures.last_call_ms,
+        last_error=figures.last_error,
+        recent=RecentCalls(
+            calls=recent.calls,
+            errors=recent.errors,
+            wait_mean_seconds=_mean_seconds(recent.wait_sum_ns, sum(recent.wait)),
+            run_mean_seconds=_mean_seconds(recent.run_sum_ns, sum(recent.run)),
+            latency_p50_seconds=percentile_s(recent.latency, 0.5) or None,
+            latency_p99_seconds=percentile_s(recent.latency, 0.99) or None,
+        ),
+        latency=Durations(list(LATENCY_MS), list(counts.latency), counts.latency_sum_ns),
+        wait=Durations(list(LATENCY_MS), list(counts.wait), counts.wait_sum_ns),
+        run=Durations(list(LATENCY_MS), list(counts.run), counts.run_sum_ns),
+    )
+
+
+def _mean_seconds(sum_ns: int, calls: int) -> float | None:
+    return sum_ns / calls / 1e9 if calls else None
 
 
 def describe_consumers(runners: Sequence[JobRunner], streams: Sequence[StreamStatus] | None) -> list[ConsumerStatus]:

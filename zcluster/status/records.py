@@ -15,6 +15,7 @@ from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
     from zcluster.jobs.info import QueueInfo
+    from zcluster.services.records import LastError
     from zcluster.streams.groups.info import GroupInfo
     from zcluster.streams.records import StreamInfo
 
@@ -161,6 +162,32 @@ class StreamStatus(Record, kw_only=True):
     groups: list[GroupInfo]
 
 
+class RecentCalls(Struct, kw_only=True):
+    """A method's calls in the minute up to its latest. A time is None if no call has had one."""
+
+    calls: int
+    errors: int
+    wait_mean_seconds: float | None
+    run_mean_seconds: float | None
+    latency_p50_seconds: float | None
+    latency_p99_seconds: float | None
+
+
+class MethodStatus(Struct, kw_only=True):
+    """A method of a service. The counts and histograms are those of `services.records.CallCounts`."""
+
+    name: str
+    calls: int
+    errors: int
+    unserved: int
+    last_call_ms: int
+    last_error: LastError | None
+    recent: RecentCalls
+    latency: Durations
+    wait: Durations
+    run: Durations
+
+
 class ServiceStatus(Struct, kw_only=True):
     """A service. Its figures count from the start of its job runner, and are None while it is down or unknown.
 
@@ -169,7 +196,8 @@ class ServiceStatus(Struct, kw_only=True):
             `problem`; or "unknown" (the store does not answer, or its job runner is paused).
         replicas: those that serve.
         load: the unanswered calls.
-        latency: the calls' time in the replica. Each percentile is the upper bound of its bucket.
+        latency: the calls' time from the submit. Each percentile is of the recent calls, and is a bucket's upper bound.
+        methods: those that have been called, by name.
     """
 
     name: str
@@ -188,6 +216,7 @@ class ServiceStatus(Struct, kw_only=True):
     latency_p50_seconds: float | None = None
     latency_p99_seconds: float | None = None
     latency: Durations | None = None
+    methods: list[MethodStatus] = []
 
 
 class ConsumerStatus(Struct, kw_only=True):
