@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import grpc
 
@@ -21,6 +21,9 @@ from zcluster.client.kv.lease import HeldLease, Lease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops
 from zcluster.coordination.steps import Steps, run
 from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.adapters.etcd.usage import Usage
 
 T = TypeVar("T")
 
@@ -104,6 +107,12 @@ class EtcdBackend(Backend):
             NotRunning: No node takes a connection.
         """
         run(None, self._connection.find_node())
+
+    def usage(self, timeout: float = 5) -> Usage | None:
+        """Return how full the node in use is, or None if it does not tell."""
+        from zcluster.adapters.etcd.usage import read_usage  # few clients need its HTTP library
+
+        return read_usage(self._connection.address, self._connection.current, timeout)
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         return run(None, self._connection.write(op, timeout))
