@@ -2,6 +2,15 @@
 
 A source yields chunks of whole events. The next chunk is requested only when the server has taken the last one, so a
 reader that stalls holds one chunk here, and whatever its source has fetched ahead.
+
+Positions and heartbeats are blocks without data, which the standard tells a reader to skip. Libraries differ:
+
+    httpx-sse, fetch-event-source   hand such a block over as a message, unless it has a name
+    eventsource 3 and 4             ignore its id
+    readers written by hand         may take any name for the end, and parse any data as JSON
+
+So the fields for libraries follow a comment that ends in a carriage return. That is a line break by the standard, while
+a reader that splits at line feeds sees one comment.
 """
 
 from __future__ import annotations
@@ -21,7 +30,11 @@ from zcluster.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
 """An idle source yields at this interval, so that proxies keep the connection and a dead reader is noticed."""
-HEARTBEAT: Final = b":\n\n"
+HEARTBEAT: Final = b":\revent: heartbeat\revent\n\n"
+"""For events without ids, between which httpx-sse skips a nameless block. Only fetch-event-source keeps the name."""
+_POSITION: Final = b":\revent: position\n\n"
+_POSITION_WITH_DATA: Final = b":\revent: position\rdata\n\n"
+"""Only for an EventSource, which hands over no name that was not asked for. Its requests have `Pragma: no-cache`."""
 CHUNK_BYTES: Final = 256 << 10
 FAREWELL_S: Final = 1.0
 
@@ -50,7 +63,7 @@ def event(data: Any, *, event_id: int | str | None = None, name: str | None = No
 
 def position(event_id: int | str) -> bytes:
     """Encode an id without an event. A reader that reconnects before its next event goes on from there."""
-    return f"id: {event_id}\n\n".encode()
+    return f"id: {event_id}\n".encode() + _POSITION
 
 
 async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None:
@@ -60,6 +73,7 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None
     """
     has_begun = False
     farewell = b""
+    is_event_source = exchange.header(b"pragma") == "no-cache"
     try:
         async with exchange.waiting(), aclosing(source):
             async for chunk in source:
@@ -68,6 +82,8 @@ async def send_events(exchange: Exchange, source: AsyncGenerator[bytes]) -> None
                     has_begun = True
                 if exchange.scope["method"] == "HEAD":
                     break
+                if is_event_source:
+                    chunk = chunk.replace(_POSITION, _POSITION_WITH_DATA)
                 await _send_chunk(exchange, chunk, is_last=False)
                 await asyncio.sleep(0)  # a source that is always ready must not starve other requests
     except ClientDisconnect:
