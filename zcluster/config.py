@@ -83,6 +83,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     preferred_leader: str = ""  # a node's name: it leads whenever it can
     gateway: int = 0  # the port of the HTTP gateway; 0: there is none
     gateway_host: str = "127.0.0.1"
+    upload_bytes_max: int = 32 << 20  # a file or form that the gateway passes to a service
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
     key_bytes_max: int = 4096
@@ -293,6 +294,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "ttl_keys_max": (0, 1_000_000_000),
     "lease_keys_max": (1, 100_000),
     "history_changes": (16, 10_000_000),
+    "upload_bytes_max": (1, 1 << 30),
     "watchers_max": (1, 1_000_000),
     "quota_bytes": (0, 1 << 50),
     "streams_max": (1, 10_000),

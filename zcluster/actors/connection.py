@@ -62,6 +62,10 @@ class Hello(Message, tag=0):
     takes_items: bool = False  # older callers do not know the messages about generators
 
 
+AS_JSON: Final = "json"
+AS_UPLOAD: Final = "upload"
+
+
 class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
     """What a service's caller tells the replica about a call, besides its arguments.
 
@@ -69,9 +73,11 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
 
     Attributes:
         submitted_at_ns: when the call was made and had its inputs, on the monotonic clock; 0 if that is not known.
+        http: AS_JSON or AS_UPLOAD in a call of the gateway, and else empty; see `services.http_calls`.
     """
 
     submitted_at_ns: int = 0
+    http: str = ""
 
 
 class Request(Message, tag=1, omit_defaults=True):

@@ -42,6 +42,7 @@ class Sender:
         sent: the number of items so far.
         is_closed: the consumer wants no more items.
         resume: called once, with the channel's lock, when `may_continue` has become true.
+        convert: applied to each item before it is pickled.
     """
 
     def __init__(self, name: str, number: int, connection: Connection) -> None:
@@ -49,6 +50,7 @@ class Sender:
         self.sent = 0
         self.is_closed = False
         self.resume: Callable[[], object] | None = None
+        self.convert: Callable[[Any], Any] | None = None
         self._number = number
         self._connection = connection
         self._lock = process_channel().lock
@@ -158,6 +160,8 @@ class Sender:
         """
         if self._forks != liveness.forks:
             exit_fork()  # or it would send the remaining items a second time
+        if self.convert is not None:
+            item = self.convert(item)
         try:
             data, buffers = payload.dump(item, dump_standalone)
         except Exception as error:

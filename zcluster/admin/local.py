@@ -57,6 +57,7 @@ class OtherSettings(TypedDict, total=False):
     preferred_leader: str
     gateway: int
     gateway_host: str
+    upload_bytes_max: int
     election_timeout_ms: int
     heartbeat_ms: int
     key_bytes_max: int

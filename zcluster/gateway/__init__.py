@@ -8,6 +8,7 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     openapi            the OpenAPI document, made from the routes
     keys, streams,     the routes
     jobs, services
+    uploads, forms     the body of a service's call, and the bound on the memory of uploads
     transactions       writes to keys and streams, and the prediction of their results for receipts
     receipts           the stored answers that make `Idempotency-Key` work
     events             server-sent events

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
@@ -17,12 +18,13 @@ from zcluster.api import AsyncClient
 from zcluster.gateway.admission import Caller, unauthorized
 from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.values import DEPTH_MAX, Input
+from zcluster.services.http_calls import JSON_BYTES_MAX
 
 T = TypeVar("T")
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
 EVENTS: Final = "text/event-stream"
-JSON_BYTES_MAX: Final = 4 << 20
+FORM: Final = "multipart/form-data"
 BODY_S: Final = 30.0
 """The longest pause within a request's body."""
 WAITS_MAX: Final = 2_000
@@ -70,6 +72,7 @@ class Exchange:
         names: The decoded parameters of the path.
         query: An instance of the route's `query`.
         body: The body, once it has been read.
+        upload_bytes_max: The gateway's own limit, if it does not follow the cluster's setting.
     """
 
     def __init__(
@@ -91,6 +94,7 @@ class Exchange:
         self.names: dict[str, str] = {}
         self.query: Any = None
         self.body = b""
+        self.upload_bytes_max: int | None = None
 
     def header(self, name: bytes) -> str | None:
         """Return the value of a header, whose name is given in lower case."""
@@ -98,6 +102,19 @@ class Exchange:
         if value is None:
             return None
         return value.decode("latin-1").strip(" \t")
+
+    def media_type(self) -> str:
+        """Return the Content-Type without its parameters, or an empty string."""
+        return (self.header(b"content-type") or "").partition(";")[0].strip().lower()
+
+    def announced_bytes(self) -> int | None:
+        """Return the Content-Length, if there is one."""
+        announced = self._headers.get(b"content-length", b"")
+        if not announced.isdigit():
+            return None
+        if len(announced) > 18:
+            return sys.maxsize
+        return int(announced)
 
     async def read_body(self, bytes_max: int) -> bytes:
         """Read the whole body.
@@ -108,8 +125,7 @@ class Exchange:
         """
         if self._headers.get(b"content-encoding", b"identity").lower() != b"identity":
             raise Problem(415, "NotSupported", "send the body without a Content-Encoding")
-        announced = self._headers.get(b"content-length", b"")
-        if announced.isdigit() and (len(announced) > 18 or int(announced) > bytes_max):
+        if (self.announced_bytes() or 0) > bytes_max:
             raise _too_large(bytes_max)
         body = bytearray()
         while True:

@@ -11,13 +11,20 @@ from starlette.responses import Response
 
 from zcluster import errors
 from zcluster.actors.backend import ActorFuture
+from zcluster.actors.connection import AS_JSON, AS_UPLOAD, CallContext
 from zcluster.actors.items import Items
+from zcluster.gateway import uploads
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, send_events
-from zcluster.gateway.exchange import EVENTS, JSON, Exchange, Route, json_response
+from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response
 from zcluster.gateway.problems import Problem, invalid, public_text
-from zcluster.gateway.values import Arguments, check_plain, jsonable
+from zcluster.gateway.values import Arguments, Input
+from zcluster.services.http_calls import CallFailed, describe, encode_result
 from zcluster.shipping.payload import RemoteTraceback
+
+
+class CallQuery(Input):
+    file: bool = False
 
 
 class Returned(msgspec.Struct):
@@ -35,11 +42,28 @@ async def call(exchange: Exchange) -> Response | None:
         raise _no_method(name, method)
     if exchange.header(b"last-event-id"):
         raise invalid("a generator cannot be resumed; call it again without Last-Event-ID")
-    arguments = await exchange.read_json(Arguments, default=b"{}")
-    check_plain(arguments.args, arguments.kwargs)
-    function = getattr(exchange.client.service(name), method)
+    if uploads.is_upload(exchange):
+        async with uploads.receive(exchange) as arguments:
+            result = await _result(exchange, name, method, arguments)
+    else:
+        result = await _result(exchange, name, method, await uploads.read_arguments(exchange))
+    if isinstance(result, bytes) and exchange.header(b"accept") == BYTES:
+        return Response(result, media_type=BYTES)
+    if not isinstance(result, Items):
+        return json_response(Returned(_encodable(result, name, method)))
+    try:
+        await send_events(exchange, _events(result, name, method))
+    finally:
+        result.close()
+    return None
+
+
+async def _result(exchange: Exchange, name: str, method: str, arguments: Arguments) -> Any:
+    """Make the call, and wait for its result."""
+    service = exchange.client.service(name).__service__
+    context = CallContext(http=AS_UPLOAD if isinstance(arguments, uploads.Upload) else AS_JSON)
     async with exchange.waiting():
-        future = function(*arguments.args, **arguments.kwargs)
+        future = service.call(method, tuple(arguments.args), arguments.kwargs, context)
         try:
             await _until_done(future)
         except BaseException:
@@ -52,13 +76,9 @@ async def call(exchange: Exchange) -> Response | None:
     if error is not None:
         raise _problem(error, name, method)
     result = future.result()
-    if not isinstance(result, Items):
-        return json_response(Returned(_encodable(result, name, method)))
-    try:
-        await send_events(exchange, _events(result, name, method))
-    finally:
-        result.close()
-    return None
+    if isinstance(result, CallFailed):  # a replica on Ray returns it
+        raise _problem(result, name, method)
+    return result
 
 
 async def _until_done(future: ActorFuture[Any]) -> None:
@@ -75,7 +95,7 @@ def _wake(done: asyncio.Future[None]) -> None:
 
 
 async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[bytes]:
-    yield HEARTBEAT
+    yield b""  # sends the answer's head
     while True:
         pause = asyncio.timeout(HEARTBEAT_S)
         try:
@@ -93,11 +113,12 @@ async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[b
 
 
 def _encodable(value: Any, name: str, method: str) -> msgspec.Raw:
+    if type(value) is msgspec.Raw:  # the replica has encoded it
+        return value
     try:
-        return msgspec.Raw(msgspec.json.encode(jsonable(value)))
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        detail = f"the result of {name}.{method} cannot be sent as JSON: {public_text(error)}"
-        raise Problem(502, "WrongType", detail, "applied") from None
+        return encode_result(value)
+    except CallFailed as failure:
+        raise _problem(failure, name, method) from None
 
 
 def _no_method(name: str, method: str) -> Problem:
@@ -111,20 +132,25 @@ def _problem(error: BaseException, name: str, method: str) -> Exception:
             return Problem(404, "UnknownService", f"no deployed module has a service {name!r}")
         if isinstance(error, errors.Timeout):
             return Problem(503, "Timeout", f"the service {name!r} has had no replica in time; the call was not made")
-        if isinstance(error, errors.Busy):
+        if isinstance(error, errors.Busy | errors.NotSupported):
             return error
         if isinstance(error, errors.ActorDied):
             return Problem(502, "ActorDied", f"a replica of {name!r} has died during the call", "unknown")
     if isinstance(error, AttributeError) and f"has no method {method!r}" in str(error):
         return _no_method(name, method)
+    failure = describe(error)
+    text = public_text(failure.text)
+    if failure.reason == "refused":
+        return Problem(422, "WrongType", f"{name}.{method} was not called: {text}")
+    if failure.reason == "unsendable":
+        return Problem(502, "WrongType", f"the result of {name}.{method} cannot be sent as JSON: {text}", "applied")
     status = 500
-    if isinstance(error, TypeError | ValueError) and not isinstance(error, errors.Unpicklable):
+    if failure.reason == "bad_input":
         status = 422
-    else:
+    elif not isinstance(error, CallFailed):  # no replica has logged it
         LOGGER.warning("the call of %r has failed", f"{name}.{method}", exc_info=error)
-    kind = type(error).__name__
-    problem = Problem(status, "ServiceFailed", f"{name}.{method} raised {kind}: {public_text(error)}", "unknown")
-    problem.body.error_type = kind
+    problem = Problem(status, "ServiceFailed", f"{name}.{method} raised {failure.error_type}: {text}", "unknown")
+    problem.body.error_type = failure.error_type
     return problem
 
 
@@ -137,5 +163,12 @@ def _is_remote(error: BaseException) -> bool:
 
 
 ROUTES: Final = (
-    Route("POST", "/v1/services/{name}/{method}", call, {JSON: Returned, EVENTS: str}, bodies={JSON: Arguments}),
+    Route(
+        "POST",
+        "/v1/services/{name}/{method}",
+        call,
+        {JSON: Returned, BYTES: bytes, EVENTS: str},
+        query=CallQuery,
+        bodies={JSON: Arguments, BYTES: bytes, FORM: dict},
+    ),
 )

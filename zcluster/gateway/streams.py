@@ -16,7 +16,7 @@ from starlette.responses import Response
 from zcluster.coordination.steps import POLL_S, is_outage
 from zcluster.errors import Error
 from zcluster.gateway import receipts, transactions
-from zcluster.gateway.events import CHUNK_BYTES, HEARTBEAT, event, next_heartbeat, position, send_events
+from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
@@ -77,8 +77,7 @@ async def append_records(exchange: Exchange) -> Response:
     exchange.caller.require_write(f"streams/{name}")
     stream = exchange.client.stream(name)
     query: AppendQuery = exchange.query
-    media_type = (exchange.header(b"content-type") or "").partition(";")[0].strip().lower()
-    if media_type == RECORDS:
+    if exchange.media_type() == RECORDS:
         if query.key is not None:
             raise invalid("in a list, each record has its own `key`; leave out ?key=")
         records = await exchange.read_json(list[NewRecord])
@@ -152,7 +151,7 @@ async def _follow(stream: AsyncStream, start: int | None, stream_id: int, limit:
             if notice is None:
                 notice = _notice_of_record(stream, page)
             if not await notice.arrives_by(heartbeat_at):
-                yield HEARTBEAT
+                yield position(page.start - 1)
                 heartbeat_at = next_heartbeat()
                 continue
             notice = None

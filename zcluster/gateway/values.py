@@ -10,9 +10,11 @@ from msgspec import UNSET, UnsetType, field
 
 from zcluster.gateway.problems import invalid
 from zcluster.jobs.packing import MARK
+from zcluster.services.results import JSON_ATOMS, jsonable
+
+__all__ = ["DEPTH_MAX", "Arguments", "Input", "WithValue", "check_plain", "jsonable", "value_fields"]
 
 DEPTH_MAX: Final = 64
-_ATOMS: Final = frozenset({type(None), bool, int, float, str})
 
 
 class Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -70,46 +72,7 @@ def check_plain(*values: Any) -> None:
                 if MARK in value:
                     raise invalid(f"the key {MARK!r} is reserved")
                 inner.extend(value.values())
-        if _ATOMS.issuperset(map(type, inner)):
+        if JSON_ATOMS.issuperset(map(type, inner)):
             return
         level = inner
     raise invalid(f"a value is nested more than {DEPTH_MAX} levels deep")
-
-
-def jsonable(value: Any) -> Any:
-    """Convert a result of user code to JSON's types. Arrays become lists, and bytes become text or {"base64": ...}.
-
-    Raises:
-        TypeError, ValueError, RecursionError: The value has no such form.
-    """
-    if type(value) in _ATOMS:
-        return value
-    if isinstance(value, list | tuple | set | frozenset):
-        if _ATOMS.issuperset(map(type, value)):
-            return list(value)
-        return [jsonable(item) for item in value]
-    if isinstance(value, dict):
-        return {_key_text(key): jsonable(item) for key, item in value.items()}
-    if isinstance(value, bytes | bytearray | memoryview):
-        try:
-            return bytes(value).decode()
-        except UnicodeDecodeError:
-            return {"base64": base64.b64encode(value).decode()}
-    if hasattr(value, "tolist"):
-        return jsonable(value.tolist())
-    return jsonable(msgspec.to_builtins(value, builtin_types=(bytes, bytearray), enc_hook=_unwrap))
-
-
-def _unwrap(value: Any) -> Any:
-    if hasattr(value, "tolist"):
-        return value.tolist()
-    if hasattr(value, "model_dump"):
-        return value.model_dump()
-    raise TypeError(f"a {type(value).__name__} has no form in JSON")
-
-
-def _key_text(key: Any) -> str:
-    plain = jsonable(key)
-    if isinstance(plain, str):
-        return plain
-    return msgspec.json.encode(plain).decode()

@@ -60,7 +60,7 @@ def convert(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
     def convert_one(parameter: int | str, argument: ShellArgument) -> Any:
         converter = signature.converter(parameter)
         if is_batched:
-            converter = _item_converter(converter)
+            converter = item_converter(converter)
         value = _choose_one(converter, argument)
         try:
             return converter.decode(msgspec.msgpack.encode(value))
@@ -73,9 +73,10 @@ def convert(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
     )
 
 
-def _item_converter(of_list: Converter) -> Converter:
+def item_converter(of_list: Converter) -> Converter:
     """Return a converter that decodes one item of a list."""
     converter = Converter()
+    converter.exact_types = frozenset()
     converter.decode = lambda data: of_list.decode(msgspec.msgpack.encode([msgspec.Raw(data)]))[0]
     return converter
 

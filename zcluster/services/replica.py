@@ -29,6 +29,7 @@ from zcluster.actors.hosting.files import ActorFiles
 from zcluster.actors.hosting.records import replica_label
 from zcluster.actors.pickling import dump_standalone, has_bytecode, load_arguments
 from zcluster.actors.process import become_actor
+from zcluster.actors.sender import Sender
 from zcluster.actors.server import Caller, IncomingCall, Server
 from zcluster.actors.stacks import Survey
 from zcluster.base.types import SECOND
@@ -44,6 +45,7 @@ from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batch
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
+from zcluster.services.http_calls import CallFailed, HttpCall, Parameters, sendable
 from zcluster.services.surrounding import Methods
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call
@@ -78,6 +80,8 @@ class ReplicaServer(Server):
         self._accepted: dict[IncomingCall, int] = {}  # the time of arrival
         self._begun: dict[IncomingCall, tuple[int, int]] = {}  # the slot, or 0; and the time
         self._surrounded: Methods | None = None
+        self._parameters: dict[str, Parameters] = {}
+        self._http_calls: dict[IncomingCall, HttpCall] = {}
         self._batched: dict[str, BatchedMethod] = {}
         self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
         self._retried_at: dict[str, int] = {}  # when an item of each batched method was last tried alone
@@ -102,6 +106,8 @@ class ReplicaServer(Server):
         super().close()
         self._error_log.end_period()
         self._batched.clear()
+        self._parameters.clear()
+        self._http_calls.clear()
         self._surrounded = None
 
     # -- receiving and answering, with the channel's lock -------------------------------------------------------------
@@ -181,6 +187,9 @@ class ReplicaServer(Server):
             if self._is_queue_waiting:
                 self._look_again()
         self._show_if_free()
+        http_call = self._http_calls.pop(call, None)
+        if http_call is not None and http_call.failure is not None:  # the meter has had the real exception
+            outcome = failed_call(http_call.failure)
         super()._send_reply(call, outcome)
         if unsent := call.caller.connection.unsent:
             self._unsent_slots.append((slot, unsent))
@@ -292,6 +301,7 @@ class ReplicaServer(Server):
         self._delay_interrupt()
         keep_sessions()
         self._surrounded = Methods(self._instance, self._class_name)
+        self._parameters = {name: Parameters(self._instance, name) for name in self._methods}
         self._batched = batched_methods(self._instance, self._methods, self._method)
         with self.channel.lock:
             self._show_if_free()
@@ -301,8 +311,12 @@ class ReplicaServer(Server):
         return self._surrounded.get(name)
 
     def _load_arguments(self, call: IncomingCall) -> tuple[Any, dict[str, Any]]:
-        """Also convert the arguments of `zcluster call`, each of which is a ShellArgument."""
+        """Also convert the arguments of the gateway, and those of `zcluster call`, each of which is a ShellArgument."""
         args, kwargs = super()._load_arguments(call)
+        context = call.request.context
+        if context is not None and context.http:
+            http_call = self._http_calls[call] = HttpCall(self._parameters[call.request.method], context.http)
+            return http_call.arguments(args, kwargs)
         first = args[0] if args else next(iter(kwargs.values()), None)
         if type(first) is not ShellArgument:
             return args, kwargs
@@ -310,10 +324,28 @@ class ReplicaServer(Server):
         chosen = convert(getattr(self._instance, name), args, kwargs, name in self._batched)
         return chosen.args, dict(chosen.kwargs)
 
+    def _start_sending(self, call: IncomingCall) -> Sender:
+        sender = super()._start_sending(call)
+        if call in self._http_calls:
+            sender.convert = sendable
+        return sender
+
+    def _returned(self, call: IncomingCall, value: Any) -> Outcome:
+        if call not in self._http_calls:
+            return super()._returned(call, value)
+        if call.sender is not None:  # events have no place for a generator's value
+            return super()._returned(call, None)
+        try:
+            return super()._returned(call, sendable(value))
+        except CallFailed as error:
+            return self._raised(call, error)
+
     def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
         outcome = super()._raised(call, error)
         if not isinstance(error, interrupt.Interrupted):
             self._error_log.report(call.request.method, error)
+        if http_call := self._http_calls.get(call):
+            http_call.fail(error)
         return outcome
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:

@@ -24,6 +24,7 @@ AT_ONCE: Final = frozenset(
         "stream_segment_bytes",
         "record_bytes_max",
         "watchers_max",
+        "upload_bytes_max",
         "preferred_leader",
     }
 )

@@ -28,6 +28,7 @@ AT_ONCE = {
     "ttl_keys_max": 60,
     "lease_keys_max": 70,
     "watchers_max": 80,
+    "upload_bytes_max": 1 << 20,
     "quota_bytes": 64 << 20,
     "streams_max": 90,
     "streams_bytes_max": 1 << 30,

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -26,6 +27,7 @@ from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_su
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
+from zcluster.services.http_calls import HttpCall, Parameters, sendable
 from zcluster.services.surrounding import Methods
 from zcluster.shipping.calls import run_coroutine
 from zcluster.shipping.payload import dump_exception
@@ -68,6 +70,7 @@ class RayReplica:
         self._instance = cls() if self._thread is None else self._thread.submit(cls).result()
         self._methods = public_methods(cls)
         self._surrounded = Methods(self._instance, self._name)
+        self._parameters = {name: Parameters(self._instance, name) for name in self._methods}
         self._collectors = {
             name: _Collector(method, partial(self._run_batch, name, method))
             for name, method in batched_methods(self._instance, self._methods, self._surrounded.get).items()
@@ -115,18 +118,26 @@ class RayReplica:
             accepted.begun_at_ns = monotonic_ns()
             return self._surrounded.get(method)(*args, **kwargs)
 
+        http_call = None
         try:
             if method not in self._methods:
                 raise no_such_method(self._name, method, self._methods)
+            if context.http:
+                http_call = HttpCall(self._parameters[method], context.http)
+                args, kwargs = http_call.arguments(args, kwargs)
             async with self._room:
                 if (collector := self._collectors.get(method)) is not None:
                     value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused, accepted)
                 else:
                     value = await self._run(method, begin)
+            if http_call is not None and not isinstance(value, HandedBack | GeneratorType | AsyncGeneratorType):
+                value = sendable(value)
         except BaseException as error:
             self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(error))
             if method in self._methods:
                 self._error_log.report(method, error)
+            if http_call is not None:
+                return http_call.fail(error)  # raising it would pickle the real exception as its context
             raise
         finally:
             self._accepted.remove(accepted)

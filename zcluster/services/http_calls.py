@@ -1,0 +1,195 @@
+"""A call from the gateway, in its replica. Only the replica has the module's classes, so it converts both ways.
+
+    plain values --the converters of jobs--> the method --> encoded JSON, bytes, or a `CallFailed`
+
+The annotations of services are not enforced, so a JSON argument that does not fit is passed as it came. An upload has
+no types of its own. Each of its arguments is a list of parts, texts or bytes, and must fit the annotation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, Final, Literal
+
+import msgspec
+
+from zcluster.actors.connection import AS_UPLOAD
+from zcluster.errors import Unpicklable
+from zcluster.jobs.packing import MARK, pack_atoms
+from zcluster.jobs.shell_arguments import item_converter
+from zcluster.jobs.values import PLAIN, Converter, Signature
+from zcluster.services.batching import batching_of
+from zcluster.services.results import JSON_ATOMS, jsonable
+
+TEXT_LENGTH_MAX: Final = 1_000
+JSON_BYTES_MAX: Final = 4 << 20
+"""Decoded JSON can take many times its size in memory."""
+
+Part = str | bytes
+Reason = Literal["refused", "bad_input", "error", "unsendable"]
+
+
+class CallFailed(Exception):
+    """Describes a failed call without its exception, whose class the gateway may lack.
+
+    Attributes:
+        reason: "refused" if the method was not called, and "unsendable" if its result has no form in JSON.
+    """
+
+    def __init__(self, reason: Reason, error_type: str, text: str) -> None:
+        super().__init__(reason, error_type, text)
+        self.reason = reason
+        self.error_type = error_type
+        self.text = text
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def describe(error: BaseException, mismatch: str = "") -> CallFailed:
+    """Describe the exception of a method. `mismatch` tells of an argument that did not fit its annotation."""
+    if isinstance(error, CallFailed):
+        return CallFailed(error.reason, error.error_type, error.text)  # without its causes
+    error_type = type(error).__name__
+    text = ""
+    with suppress(Exception):  # `__str__` is users' code
+        text = str(error)[:TEXT_LENGTH_MAX].partition("\n")[0]
+    if mismatch and isinstance(error, AttributeError | TypeError):
+        return CallFailed("bad_input", error_type, f"{text}; {mismatch}")
+    if isinstance(error, TypeError | ValueError) and not isinstance(error, Unpicklable):
+        return CallFailed("bad_input", error_type, text)
+    return CallFailed("error", error_type, text)
+
+
+def encode_result(value: Any) -> msgspec.Raw:
+    """Return a result as JSON, or raise CallFailed."""
+    try:
+        return msgspec.Raw(msgspec.json.encode(jsonable(value)))
+    except Exception as error:  # also from the value's own serializers
+        raise CallFailed("unsendable", type(error).__name__, describe(error).text) from error
+
+
+def sendable(value: Any) -> Any:
+    """Return a result or a generator's item in a form that needs none of the module's classes, or raise CallFailed."""
+    if type(value) in JSON_ATOMS:
+        return value
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    return encode_result(value)
+
+
+class Parameters:
+    """The converters for the arguments of one call of a method. Its annotations are read on first use."""
+
+    def __init__(self, instance: object, name: str) -> None:
+        self._get_method = partial(getattr, instance, name)
+        self._is_batched = batching_of(getattr(type(instance), name, None)) is not None
+        self._of_items = {PLAIN: PLAIN}
+
+    @cached_property
+    def _signature(self) -> Signature:
+        return Signature(self._get_method())
+
+    def converter(self, parameter: int | str) -> Converter:
+        converter = self._signature.converter(parameter)
+        if not self._is_batched:
+            return converter
+        if converter not in self._of_items:
+            self._of_items[converter] = item_converter(converter)
+        return self._of_items[converter]
+
+    def mismatch(self, parameter: int | str, error: Exception) -> str:
+        """Say in one line why the argument at this position, or with this keyword, does not fit."""
+        if isinstance(parameter, int):
+            parameter = dict(enumerate(self._signature.positional_names)).get(parameter, parameter + 1)
+        lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
+        reason = " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
+        return f"the argument {parameter!r} does not match its annotation: {reason}"
+
+
+class HttpCall:
+    """Converts the arguments of one call, which are AS_JSON or AS_UPLOAD.
+
+    Attributes:
+        mismatch: why an argument was passed as it came, if one was.
+        failure: for the gateway, once `fail` has been called.
+    """
+
+    mismatch = ""
+    failure: CallFailed | None = None
+
+    def __init__(self, parameters: Parameters, encoding: str) -> None:
+        self._parameters = parameters
+        self._encoding = encoding
+
+    def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Give each argument its annotated type. Raise CallFailed for an upload that does not fit."""
+        convert: Callable[[int | str, Any], Any] = self._from_json
+        if self._encoding == AS_UPLOAD:
+            convert = self._from_parts
+        positional = [convert(position, value) for position, value in enumerate(args)]
+        return tuple(positional), {name: convert(name, value) for name, value in kwargs.items()}
+
+    def fail(self, error: BaseException) -> CallFailed:
+        self.failure = describe(error, self.mismatch)
+        return self.failure
+
+    def _from_json(self, parameter: int | str, value: Any) -> Any:
+        converter = self._parameters.converter(parameter)
+        if converter is PLAIN or type(value) in converter.exact_types:
+            return value
+        try:
+            converted = converter.decode(pack_atoms(value))
+        except Exception as error:  # also from the checks of an annotated class
+            self.mismatch = self.mismatch or self._parameters.mismatch(parameter, error)
+            return value
+        if _is_json(converted):  # converting would only turn 3 into 3.0, or drop keys that a TypedDict lacks
+            return value
+        return converted
+
+    def _from_parts(self, parameter: int | str, parts: list[Part]) -> Any:
+        converter = self._parameters.converter(parameter)
+        if len(parts) == 1 and type(parts[0]) in converter.exact_types:
+            return parts[0]
+        mismatch = ""
+        for reading in _readings(parts):
+            try:
+                return converter.decode(pack_atoms(reading))
+            except Exception as error:
+                if not mismatch or type(reading) is dict:  # the error about an object names its field
+                    mismatch = self._parameters.mismatch(parameter, error)
+        raise CallFailed("refused", "", mismatch)
+
+
+def _is_json(value: Any) -> bool:
+    """Return whether a value consists only of JSON's types."""
+    if type(value) is dict:
+        return _is_json([*value, *value.values()])
+    if type(value) is list:
+        return JSON_ATOMS.issuperset(map(type, value)) or all(map(_is_json, value))
+    return type(value) in JSON_ATOMS
+
+
+def _readings(parts: list[Part]) -> Iterator[Any]:
+    """Yield the values for which an argument's parts may stand, in order of preference.
+
+    >>> list(_readings(["7"]))
+    ['7', b'7', 7, ['7'], [b'7'], [7]]
+    """
+    if len(parts) == 1:
+        for (value,) in _list_readings(parts):
+            yield value
+    yield from _list_readings(parts)
+
+
+def _list_readings(parts: list[Part]) -> Iterator[list[Any]]:
+    yield parts
+    with suppress(UnicodeError):
+        yield [part.encode() if isinstance(part, str) else part.decode() for part in parts]
+    if sum(map(len, parts)) <= JSON_BYTES_MAX:
+        with suppress(msgspec.DecodeError, ValueError, OverflowError, RecursionError):
+            values = [msgspec.json.decode(part) for part in parts]
+            if MARK.encode() not in pack_atoms(values):  # the notes of stored jobs never come from outside
+                yield values
