@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +13,9 @@ from typing import Any, Final, TypeVar
 import pytest
 
 from tests.skips import LINUX_ONLY
+from zcluster.cli.events import sentence
+from zcluster.dashboard.server import Dashboard
+from zcluster.dashboard.view import ClusterControls, Language
 
 T = TypeVar("T")
 WAIT_S: Final = 60.0
@@ -64,6 +68,22 @@ class Page:
         self.wait(lambda: self.ask(f"Boolean({find})"), f"button {name}")
         self.ask(f"{find}.click()")
 
+    def see(self, selector: str, text: str) -> None:
+        """Wait until an element contains a text."""
+        self.wait(lambda: text in self.text(selector), f"{text!r} in {selector}")
+
+    def type(self, selector: str, text: str) -> None:
+        """Type into a field, once it is shown."""
+        field = self.driver.find_element("css selector", selector)
+        self.wait(field.is_displayed, selector)
+        field.send_keys(text)
+
+    def question(self) -> Any:
+        """Wait for a dialog that asks for confirmation, and return it."""
+        from selenium.webdriver.support.expected_conditions import alert_is_present
+
+        return self.wait(lambda: alert_is_present()(self.driver), "a question")
+
     def press(self, *keys: str) -> None:
         """Keys, wherever the focus is."""
         from selenium.webdriver import ActionChains
@@ -80,6 +100,19 @@ class Page:
     def complaints(self) -> list[str]:
         """Errors that the browser has logged since the last time."""
         return [entry["message"] for entry in self.driver.get_log("browser") if entry["level"] == "SEVERE"]
+
+
+@contextmanager
+def serve_dashboard(cluster: ClusterControls) -> Iterator[Dashboard]:
+    with Dashboard(cluster, Language("zcluster", sentence)) as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+        thread.start()
+        server.pulse.start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join()
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,10 +10,8 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.e2e.browser import Page, needs_browser, open_browser
-from zcluster.cli.events import sentence
+from tests.e2e.browser import Page, needs_browser, open_browser, serve_dashboard
 from zcluster.dashboard.server import Dashboard
-from zcluster.dashboard.view import Language
 
 pytestmark = [pytest.mark.slow, needs_browser]
 
@@ -37,13 +34,8 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[zcluster.LocalCluster]:
 
 @pytest.fixture
 def server(cluster: zcluster.LocalCluster) -> Iterator[Dashboard]:
-    with Dashboard(cluster, Language("zcluster", sentence)) as made:
-        thread = threading.Thread(target=made.serve_forever, args=(0.05,))
-        thread.start()
-        made.pulse.start()
+    with serve_dashboard(cluster) as made:
         yield made
-        made.shutdown()
-        thread.join()
 
 
 @pytest.fixture

@@ -84,6 +84,8 @@ apps
 jobs
 jobs list
 jobs show a
+jobs output a
+jobs trend --for 1ms
 jobs pause
 jobs resume
 jobs schedule yearly script:nothing --cron @yearly
@@ -96,6 +98,7 @@ streams read a --limit 1
 run script.py
 streams
 streams seek a group end
+streams trend --for 1ms
 streams skip-lost a group
 streams replay-dead a group
 streams configure a

@@ -215,6 +215,7 @@ def main(arguments: list[str]) -> int:
                 load_spec(directory), deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s
             )
             warnings += of_module
+            fork.has_log = True
             opened.callback(fork.close)
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
             if not deployment.deployed_ms:

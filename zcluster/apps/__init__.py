@@ -3,6 +3,7 @@
 parts         the interface between an application and the services and consumers in it
 contents      finding what a module declares
 consumers     the decorator `consumer`; `consumer_part` keeps its members alive, and `consuming` is one member
+pace          how long a consumer's recent batches took, and why they failed
 application   running all of it, and `run`
 """
 

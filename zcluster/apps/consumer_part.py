@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.apps import consuming
 from zcluster.apps.consuming import LOGGER, MemberLoop, Note
+from zcluster.apps.pace import Batch, Pace
 from zcluster.apps.parts import Host, Part, on_thread
 from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec
@@ -66,6 +67,7 @@ class _Slot:
         life: the future of the current member; None between two members.
         leave, interrupt: end the current member after its batch, or at once.
         began_at: the start of the batch in hand, which is at `place`.
+        records, taken_at: the size and start of the latest batch. They stay while it is being committed.
         name: the latest member's name in the group's keys.
         start_at: the earliest start of the next member, after the back-off.
         deaths: the members that have died in a row, without a commit or a quiet period between.
@@ -80,12 +82,18 @@ class _Slot:
     start_at: float = 0.0
     began_at: float = math.inf
     place: str = ""
+    records: int = 0
+    taken_at: float = 0.0
     name: str = ""
     deaths: int = 0
     problem: str = ""
     is_open: bool = False
     is_leaving: bool = False
     is_overdue: bool = False
+
+    def batch(self, error: str = "") -> Batch:
+        """Describe the latest batch as if it ended now."""
+        return Batch(self.records, monotonic() - self.taken_at, error)
 
 
 class ConsumerPart(Part):
@@ -107,6 +115,7 @@ class ConsumerPart(Part):
         self._give_up_at = math.inf
         self._restarts = self._failures = 0
         self._last_error = ""
+        self._pace = Pace()
         self._warnings: tuple[str, ...] = ()
         self._deploy_id = host.application_id
         self._interrupted: list[str] = []
@@ -237,11 +246,14 @@ class ConsumerPart(Part):
             else:
                 slot.problem = ""
                 if note.event == "began":
-                    slot.began_at = monotonic()
+                    slot.began_at = slot.taken_at = monotonic()
+                    slot.records = note.records
                     slot.place = note.text
                 else:
                     slot.began_at = math.inf
                     slot.place = ""
+                if note.event in ("committed", "failed"):
+                    self._pace.add(slot.batch(error=note.text))
                 if note.event == "failed":
                     self._failures += 1
                     self._last_error = note.text
@@ -270,6 +282,7 @@ class ConsumerPart(Part):
             reason = f"its batch took more than {self.consumer.timeout / SECOND:g} s"
         if slot.place:  # the member had a batch in hand
             reason += f" at {slot.place}"
+            self._pace.add(slot.batch(error=reason))
             self._failures += 1
         self._last_error = reason
         self._restarts += 1
@@ -337,6 +350,7 @@ class ConsumerPart(Part):
                 last_error=self._last_error,
                 problem=next(filter(None, map(self._problem, self._slots)), ""),
                 warnings=self._warnings,
+                pace=self._pace.describe([slot.batch() for slot in self._slots if slot.place]),
             )
 
     def _problem(self, slot: _Slot) -> str:

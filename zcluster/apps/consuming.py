@@ -57,6 +57,7 @@ class Note(msgspec.Struct, array_like=True, frozen=True):
 
     event: Literal["opened", "idle", "began", "returned", "committed", "failed", "problem", "warnings", "leaving"]
     text: str = ""
+    records: int = 0  # of the batch that began
 
 
 decode_note: Final = msgspec.msgpack.Decoder(Note).decode
@@ -180,7 +181,7 @@ class MemberLoop:
         attempt = begin_attempt(batch)
         began = monotonic_ns()
         self._errors = 0
-        self._tell(Note("began", _place(batch)))
+        self._tell(Note("began", _place(batch), len(batch)))
         try:
             yield attempt
         except BaseException as error:

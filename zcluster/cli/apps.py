@@ -62,7 +62,7 @@ def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
             rows.append(("service", name))
     for consumer in deployed.consumers:
         rows += [("consumer", _consumer_text(consumer)), ("  problem", consumer.problem)]
-        rows.append(("  last error", consumer.last_error))
+        rows += [("  pace", consumer.pace), ("  last error", consumer.last_error)]
         rows += [("  warning", warning) for warning in consumer.warnings]
     yield from (f"  {label:<12}  {text}" for label, text in rows if text)
 

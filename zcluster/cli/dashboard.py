@@ -19,8 +19,9 @@ from zcluster.cli.shared.app import App, pass_app
 )
 @click.option("--no-open", is_flag=True, help="Print the address without opening a browser.")
 @click.option("--read-only", is_flag=True, help="Refuse every change: no faults, and no retrying or cancelling jobs.")
+@click.option("--no-faults", is_flag=True, help="Allow the controls of jobs and queues, but none of nodes.")
 @pass_app
-def dashboard(app: App, port: int, no_open: bool, read_only: bool) -> None:
+def dashboard(app: App, port: int, no_open: bool, read_only: bool, no_faults: bool) -> None:
     """Show jobs, streams and actors in a browser, and in a second tab the nodes, tasks and buttons that inject faults.
 
     Runs until Ctrl-C, even while the cluster is stopped. The page is served only to this machine, and only at the full
@@ -33,7 +34,7 @@ def dashboard(app: App, port: int, no_open: bool, read_only: bool) -> None:
 
     cluster = app.cluster()
     language = Language(app.command, sentence)
-    with Dashboard(cluster, language, port, read_only) as server:
+    with Dashboard(cluster, language, port, read_only, faults=not no_faults) as server:
         server.pulse.start()
         app.show(server.url)
         app.emit({"cluster": cluster.name, "url": server.url, "port": server.server_port})

@@ -1,4 +1,4 @@
-"""The `jobs` commands: the overview, list, show, enqueue, run-schedule, retry and cancel. See also `jobs_controls`.
+"""The `jobs` commands: the overview, and those for single jobs. See also `jobs_controls` and `trend`.
 
 QUEUE    WAITING  RUNNING  DONE   FAILED  CANCELLED  RUNNERS
 default  12       3        1,204  1       0          1
@@ -14,6 +14,7 @@ import shlex
 import time
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,18 +34,20 @@ from zcluster.cli.jobs_controls import (
 )
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.shared.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
-from zcluster.cli.shared.arguments import DURATION, MOMENT
+from zcluster.cli.shared.arguments import DURATION, MOMENT, time_text
 from zcluster.cli.status import job_lines
+from zcluster.cli.trend import queue_trends
 from zcluster.cli.undeploy import undeploy
+from zcluster.errors import NoQuorum, Timeout, UnknownJob
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, plain_table, shorten
+from zcluster.text.formatting import count_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo, QueueInfo
+    from zcluster.jobs.info import JobInfo, QueueInfo, StepInfo
     from zcluster.jobs.records import State
     from zcluster.status.replies import JobRunner
 
@@ -53,6 +56,10 @@ NOTE_CHARACTERS_MAX: Final = 100
 VALUE_CHARACTERS_MAX: Final = 2_000
 SCHEDULES_SHOWN_MAX: Final = 50
 
+argument_option = click.option(
+    "--argument", metavar="TEXT", help="Only jobs with TEXT in an argument, or with exactly this NAME=VALUE."
+)
+error_option = click.option("--error", metavar="TEXT", help="Only jobs with TEXT in their latest error.")
 wait_option = click.option("--wait", is_flag=True, help="Wait for the job and print its result; exit 10 if it fails.")
 timeout_option = click.option(
     "--timeout", type=DURATION, metavar="TIME", help="With --wait: exit 7 after this time. The job stays."
@@ -67,7 +74,6 @@ def jobs(ctx: click.Context, app: App) -> None:
     if ctx.invoked_subcommand is not None:
         return
     from zcluster.base.problems import text
-    from zcluster.errors import NoQuorum, Timeout
     from zcluster.status.judge import BUSY_ADVICE, may_have_quorum
 
     cluster = app.running_cluster()
@@ -138,7 +144,7 @@ def _schedule_table(queues: Sequence[QueueInfo]) -> list[str]:
     return plain_table(header, rows[:SCHEDULES_SHOWN_MAX]) + more if rows else []
 
 
-for command in (deploy, undeploy, run, *COMMANDS):
+for command in (deploy, undeploy, run, queue_trends, *COMMANDS):
     jobs.add_command(command)
 
 
@@ -152,16 +158,25 @@ def _job_fields(info: JobInfo) -> dict[str, Any]:
 @click.argument("state", type=click.Choice(overview.JOB_STATES), required=False, metavar="[STATE]")
 @queue_option
 @function_option
+@argument_option
+@error_option
 @click.option("--newest", is_flag=True, help="List the newest jobs first.")
 @click.option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N jobs (default 100).")
+@click.option("--after", metavar="CURSOR", help="List the next page. The previous one has printed its CURSOR.")
 @pass_app
-def list_jobs(app: App, state: State | None, queue: str | None, function: str | None, newest: bool, limit: int) -> None:
-    """List jobs, oldest first. STATE is waiting, running, done, failed or cancelled (default: any)."""
+def list_jobs(app: App, /, state: State | None, newest: bool, limit: int, after: str | None, **conditions: Any) -> None:
+    """List or search jobs, oldest first. STATE is waiting, running, done, failed or cancelled (default: any).
+
+    \b
+    zcluster jobs list failed --argument customer=42 --error timeout
+    """
     with app.connect("the jobs") as client:
-        infos = client.jobs.describe(state, queue=queue, function=function, limit=limit + 1, newest=newest)
-    more = len(infos) > limit
-    infos = infos[:limit]
-    app.emit({"count": len(infos), "more": more, "jobs": [_job_fields(info) for info in infos]})
+        app.notice("Reading the jobs …")
+        page = client.jobs.search(state, order="newest" if newest else "oldest", limit=limit, after=after, **conditions)
+    app.clear_transient()
+    infos = page.jobs
+    extent = {"count": len(infos), "more": page.next is not None, "total": page.total, "next": page.next}
+    app.emit(extent | {"jobs": [_job_fields(info) for info in infos]})
     rows = [
         [
             *(info.id, info.queue, info.function, info.state, str(info.attempt), relative_text(info.enqueued_at)),
@@ -172,9 +187,17 @@ def list_jobs(app: App, state: State | None, queue: str | None, function: str | 
     if rows:
         app.show("\n".join(plain_table(["ID", "QUEUE", "FUNCTION", "STATE", "ATTEMPT", "ENQUEUED", "NOTE"], rows)))
     else:
-        app.say(f"no {state} jobs" if state else "no jobs")
-    if more:
-        app.say(f"more jobs follow; raise --limit {limit}")
+        app.say(_no_jobs_text(state, conditions))
+    if page.next is not None:
+        advice = f"raise --limit {limit}, or add: --after {shlex.quote(page.next)}"
+        app.say(escape(f"more jobs follow, of {page.total:,} in all; {advice}"))
+
+
+def _no_jobs_text(state: str | None, conditions: dict[str, Any]) -> str:
+    text = f"no {state} jobs" if state else "no jobs"
+    if conditions["argument"]:
+        return f"{text} match; hidden arguments are not searched"
+    return f"{text} match" if conditions["error"] else text
 
 
 @jobs.command("show", context_settings=LITERAL)
@@ -192,7 +215,10 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
                 if not update.ended_at:
                     _show_update(app, update)
         info = job.info(reveal=reveal)
-    app.emit(_job_fields(info))
+        steps = []
+        with suppress(UnknownJob):  # with keep=0, it is deleted as soon as it has ended
+            steps = job.steps(reveal=reveal)
+    app.emit(_job_fields(info) | {"step_details": plain(steps)})
     fields = {
         "id": info.id,
         "function": info.function,
@@ -208,6 +234,8 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
     for label, value in fields.items():
         if value:
             app.show(f"{label:<10} {escape(shorten(str(value), VALUE_CHARACTERS_MAX))}")
+    if steps:
+        app.show("\n".join(["", *_step_table(steps)]))
     attempts = [
         [str(attempt.attempt), moment_text(attempt.ended_at), shorten(attempt.error, NOTE_CHARACTERS_MAX)]
         for attempt in info.attempts
@@ -216,6 +244,34 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
         app.show("\n".join(["", *plain_table(["ATTEMPT", "ENDED", "ERROR"], attempts)]))
     if info.traceback:
         app.show(f"\n{info.traceback.rstrip()}")
+
+
+def _step_table(steps: Sequence[StepInfo]) -> list[str]:
+    rows = []
+    for step in steps:
+        kind = f"child {step.child}" if step.child else step.kind
+        ended = time_text(step.ended_at) if step.ended_at else "-"
+        outcome = shorten(overview.step_outcome_text(step), NOTE_CHARACTERS_MAX)
+        rows.append([step.name, kind, step.state, ended, overview.step_duration_text(step), outcome])
+    return plain_table(["STEP", "KIND", "STATE", "ENDED", "TOOK", "OUTCOME"], rows)
+
+
+@jobs.command("output", context_settings=LITERAL)
+@click.argument("job_id", metavar="ID")
+@queue_option
+@click.option("--limit", type=click.IntRange(1), default=1000, metavar="N", help="The last N lines (default 1000).")
+@pass_app
+def output(app: App, job_id: str, queue: str | None, limit: int) -> None:
+    """Show what a job has printed and logged on this host, with the time and attempt of each line."""
+    with app.connect() as client:
+        found = client.jobs.get(job_id, queue=queue).output(limit + 1)
+        lines = found[-limit:]
+        note = overview.output_note(client, len(lines), is_cut=len(found) > limit)
+    app.emit({"lines": plain(lines), "note": note})
+    for line in lines:
+        app.show(escape(f"{time_text(line.at)} #{line.attempt} | {line.text}", keep="\t"))
+    if note:
+        app.say(note)
 
 
 def _show_update(app: App, info: JobInfo) -> None:
@@ -341,42 +397,48 @@ def _show_outcome(app: App, info: JobInfo) -> int:
 
 @jobs.command("retry", context_settings=LITERAL)
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.option("--all", "every", is_flag=True, help="Retry all failed jobs.")
+@click.option("--now", is_flag=True, help="End the back-off of a waiting job. With --all, take only such jobs.")
+@click.option("--all", "every", is_flag=True, help="Retry all failed jobs, or those that the next options select.")
+@function_option
+@argument_option
+@error_option
 @queue_option
 @pass_app
 @click.pass_context
-def retry(ctx: click.Context, app: App, ids: tuple[str, ...], every: bool, queue: str | None) -> None:
+def retry(
+    ctx: click.Context, app: App, /, ids: tuple[str, ...], now: bool, every: bool, queue: str | None, **conditions: Any
+) -> None:
     """Run failed or cancelled jobs again. Exits 6 if a job is in another state.
 
     A workflow does not repeat its stored steps, and retries the children that have made it fail.
     """
+    from zcluster.jobs.bulk import children_first
+
     if every == bool(ids):
         raise click.UsageError("give the ids of jobs, or --all")
+    if ids and any(text is not None for text in conditions.values()):
+        raise click.UsageError("--function, --argument and --error require --all")
     with app.connect() as client:
         if every:
-            infos = client.jobs.describe("failed", queue=queue)
-        else:
-            infos = [client.jobs.get(job_id, queue=queue).info() for job_id in ids]
-        chosen = (client.jobs.get(info.id, queue=info.queue) for info in _children_first(infos))
-        ctx.exit(_change_each(app, chosen, lambda job: job.retry(), "retried"))
+            _retry_all(app, client, now, conditions | {"queue": queue})
+            return
+        infos = [client.jobs.get(job_id, queue=queue).info() for job_id in ids]
+        infos = children_first(infos, lambda info: info.parent)
+        chosen = (client.jobs.get(info.id, queue=info.queue) for info in infos)
+        ctx.exit(_change_each(app, chosen, lambda job: job.retry(now=now), "retried"))
 
 
-def _children_first(infos: Sequence[JobInfo]) -> list[JobInfo]:
-    """Put children before their parents, so that a workflow does not wake to their old failures.
+def _retry_all(app: App, client: Client, now: bool, conditions: dict[str, Any]) -> None:
+    def show_progress(count: int) -> None:
+        app.transient(f"   {plural(count, 'job')} retried …")
 
-    The jobs of one generation keep their order, which matters to those with the same key.
-    """
-    parents = {info.id: info.parent for info in infos}
-
-    def count_ancestors(info: JobInfo) -> int:
-        ancestors = set()
-        parent = info.parent
-        while parent is not None and parent in parents and parent not in ancestors:  # ids can be used again
-            ancestors.add(parent)
-            parent = parents[parent]
-        return len(ancestors)
-
-    return sorted(infos, key=count_ancestors, reverse=True)
+    retried = client.jobs.retry_all("waiting" if now else "failed", progress=show_progress, **conditions)
+    app.clear_transient()
+    for job in retried:
+        app.show(escape(f"Retried {job.id}"))
+    if not retried:
+        app.say("no such job waits for a retry" if now else _no_jobs_text("failed", conditions))
+    app.emit({"retried": [job.id for job in retried], "unchanged": {}})
 
 
 @jobs.command("cancel", context_settings=LITERAL)
@@ -416,13 +478,14 @@ def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any
             changed.append(job.id)
             app.show(escape(f"{done.capitalize()} {job.id}"))
             continue
-        state = job.info().state
+        info = job.info()
+        state = info.state
         unchanged[job.id] = state
         if not app.json:
             hint = "; to interrupt it, add --running" if (done, state) == ("cancelled", "running") else ""
+            if done == "retried" and info.awaits_retry:
+                hint = "; to end its back-off, add --now"
             app.error(escape(f"job {job.id} was not {done}: its state is {state}{hint}"))
-    if not changed and not unchanged:
-        app.say("no failed jobs")
     app.emit({done: changed, "unchanged": unchanged})
     if unchanged:
         return NOT_SWAPPED

@@ -28,6 +28,7 @@ from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.shared.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_duration, parse_moment, parse_size
 from zcluster.cli.shared.values import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
+from zcluster.cli.trend import group_trends
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape, escape_lines
@@ -123,6 +124,9 @@ def streams(ctx: click.Context, app: App) -> None:
         [escape(line) for group in groups for line in _group_problems(group, app.command)],
     ]
     app.show("\n\n".join("\n".join(lines) for lines in sections if lines))
+
+
+streams.add_command(group_trends)
 
 
 def _stream_row(stream: StreamStatus) -> list[str]:

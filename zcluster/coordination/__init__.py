@@ -11,7 +11,8 @@ order), `line` (one client's waiters), `acquiring` (timeouts and outages), `hold
 `claims` (the caller's own turn), and `locks` and `aio` (the public classes).
 
 Other packages use `steps` too, to write a call once for threads and event loops. The rest: `owners` (who holds a lock),
-`merging` (pipelines that travel as one), `values` (pickling stored values) and `arguments` (checks).
+`merging` (pipelines that travel as one), `values` (pickling stored values), `arguments` (checks) and `trend`
+(whether a backlog shrinks).
 """
 
 from typing import TYPE_CHECKING

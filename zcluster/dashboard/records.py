@@ -5,28 +5,29 @@ Each call opens a client of its own, so the cluster may stop and start between t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
-from itertools import islice
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import parse_qsl
 
 from zcluster.api import Client, connect
-from zcluster.errors import Conflict, InvalidInput, UnknownJob
+from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.status import overview
 from zcluster.status.plain import Json, plain
 from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import shorten
+from zcluster.text.formatting import plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo, QueueInfo
-    from zcluster.jobs.records import State
+    from zcluster.jobs.info import JobInfo, StepInfo
+    from zcluster.jobs.search import Order
 
 JOBS_LISTED: Final = 20
-UNFINISHED: Final = ("waiting", "running")
-"""Of these jobs, the oldest are listed."""
-PAGE: Final = 500
+ORDERS: Final[Mapping[str, Order]] = {"waiting": "oldest", "running": "oldest", "failed": "latest"}
+"""By state. The newest jobs come first in any other list."""
+STEPS_LISTED: Final = 200
+LINES_LISTED: Final = 200
+ARGUMENTS_CHARACTERS_MAX: Final = 60
 CHARACTERS_MAX: Final = 1_000
 ANSWER_S: Final = 2.0
 
@@ -40,12 +41,14 @@ class JobAction(NamedTuple):
 
 JOB_ACTIONS: Final[Mapping[str, JobAction]] = {
     "retry_job": JobAction("retried", lambda job: job.retry()),
+    "retry_job_now": JobAction("retried", lambda job: job.retry(now=True)),
     "cancel_job": JobAction("cancelled", lambda job: job.cancel()),
     "interrupt_job": JobAction("interrupted", lambda job: job.cancel(running=True)),
 }
 QUEUE_ACTIONS: Final[Mapping[str, Callable[[Client, str], object]]] = {
     "pause_queue": lambda client, queue: client.jobs.pause(queue),
     "resume_queue": lambda client, queue: client.jobs.resume(queue),
+    "run_schedule": lambda client, name: client.jobs.run_schedule(name),
 }
 
 
@@ -56,84 +59,43 @@ class Search(NamedTuple):
     function: str = ""
     state: str = ""
     queue: str = ""
+    argument: str = ""
+    error: str = ""
 
     @classmethod
     def of(cls, query: Mapping[str, str]) -> Search:
-        return cls(*(query[field] for field in cls._fields))
+        return cls(*(query.get(field, "") for field in cls._fields))
+
+    def conditions(self) -> dict[str, Any]:
+        """Return the keyword arguments for `Jobs.search` and `Jobs.retry_all`."""
+        return {"id_prefix" if name == "id" else name: text for name, text in self._asdict().items() if text}
 
 
-def list_jobs(directory: Path, search: Search) -> Json:
-    """List up to JOBS_LISTED jobs that match. If there may be more, `order` says which these are.
+def list_jobs(directory: Path, search: Search, cursor: str = "") -> Json:
+    """List one page of the jobs that match. If there are more, `order` says which these are.
 
     Raises:
-        InvalidInput: `search.state` is not a state of jobs.
+        InvalidInput: A condition or the cursor is not valid.
     """
-    if search.state and search.state not in overview.JOB_STATES:
-        raise InvalidInput(f"state must be one of {', '.join(overview.JOB_STATES)}")
+    order = ORDERS.get(search.state, "newest")
     with connect(directory) as client:
-        queues = [queue for queue in client.jobs.queues(timeout=ANSWER_S) if search.queue in ("", queue.name)]
-        if search.id:
-            order = "first"
-            found = _with_id(client, [queue.name for queue in queues], search)
-        elif search.state == "failed" and not search.function:
-            order = "latest"
-            found = _latest_failures(client, queues)
-        else:
-            order = "oldest" if search.state in UNFINISHED else "newest"
-            found = _scan(client, queues, search)
-    if len(found) != JOBS_LISTED:
-        order = ""  # the list is complete
-    return {"jobs": [_summary(info) for info in found], "order": order}
+        page = client.jobs.search(**search.conditions(), order=order, limit=JOBS_LISTED, after=cursor or None)
+    return {
+        "jobs": [_summary(info) for info in page.jobs],
+        "order": order if page.total > len(page.jobs) else "",
+        "total": page.total,
+        "next": page.next,
+    }
 
 
-def _scan(client: Client, queues: list[QueueInfo], search: Search) -> list[JobInfo]:
-    """Return the matching jobs. Only queues whose counts show a match are read."""
-    infos: list[JobInfo] = []
-    newest = search.state not in UNFINISHED
-    for queue in queues:
-        counts = queue.functions.get(search.function, {}) if search.function else queue.counts
-        if any(count for state, count in counts.items() if search.state in ("", state)):
-            state = cast("State", search.state) or None
-            function = search.function or None
-            infos += client.jobs.describe(state, queue=queue.name, function=function, limit=JOBS_LISTED, newest=newest)
-    return sorted(infos, key=lambda info: info.enqueued_at, reverse=newest)[:JOBS_LISTED]
-
-
-def _with_id(client: Client, queues: list[str], search: Search) -> list[JobInfo]:
-    """Return the matching jobs whose id begins with `search.id`. Only their keys are read."""
-    if not search.id.isprintable() or len(search.id) > CHARACTERS_MAX:
-        return []
-    matches = ((queue, job_id) for queue in queues for job_id in _matching_ids(client, queue, search))
-    return _look_up(client, islice(matches, JOBS_LISTED))
-
-
-def _matching_ids(client: Client, queue: str, search: Search) -> Iterator[str]:
-    from zcluster.jobs.records import JOB, QueueKeys
-
-    prefix = QueueKeys(queue).jobs
-    after = None
-    while page := client.kv.list(prefix + search.id, after=after, limit=PAGE):
-        for key, value in page.items():
-            after = key
-            record = JOB.try_read(value)
-            if record is not None and search.state in ("", record.state) and search.function in ("", record.function):
-                yield key[len(prefix) :]
-
-
-def _latest_failures(client: Client, queues: list[QueueInfo]) -> list[JobInfo]:
-    """Look the latest failures up by id, which is cheap however many jobs the queues have."""
-    infos = _look_up(client, ((queue.name, job_id) for queue in queues for job_id in queue.recent_failures))
-    failed = sorted((info for info in infos if info.state == "failed"), key=lambda info: -(info.ended_at or 0))
-    return failed[:JOBS_LISTED] or _scan(client, queues, Search(state="failed"))
-
-
-def _look_up(client: Client, jobs: Iterable[tuple[str, str]]) -> list[JobInfo]:
-    """Return the descriptions of the (queue, id) pairs whose jobs still exist."""
-    infos = []
-    for queue, job_id in jobs:
-        with suppress(UnknownJob):  # it has been removed meanwhile
-            infos.append(client.jobs.get(job_id, queue=queue).info())
-    return infos
+def retry_matching(directory: Path, query: str) -> str:
+    """Retry the jobs of a search, which is given as in a URL. Return a sentence with their number."""
+    conditions = dict(parse_qsl(query, keep_blank_values=True))
+    if not conditions.get("state") or not conditions.keys() <= set(Search._fields):
+        raise InvalidInput(f"select the jobs as in state=failed&error=Timeout, by {', '.join(Search._fields)}")
+    with connect(directory) as client:
+        retried = client.jobs.retry_all(**Search.of(conditions).conditions())
+    return f"Retried {plural(len(retried), 'job')}."
 
 
 def show_job(directory: Path, queue: str, job_id: str) -> Json:
@@ -143,27 +105,78 @@ def show_job(directory: Path, queue: str, job_id: str) -> Json:
         UnknownJob: No job has this id.
     """
     with connect(directory) as client:
-        info = client.jobs.get(job_id, queue=queue).info()
-    facts = {label: _text(value) for label, value in overview.job_values(info).items()}
-    facts |= {f"attempt {one.attempt}": _text(one.error) for one in info.attempts}
-    return _summary(info) | {"facts": facts, "traceback": escape_lines(info.traceback or "")}
+        job = client.jobs.get(job_id, queue=queue)
+        info = job.info()
+        steps = job.steps()
+        output = _output(client, job)
+    facts = {label: page_text(value) for label, value in overview.job_values(info).items()}
+    facts |= {f"attempt {one.attempt}": page_text(one.error) for one in info.attempts}
+    details = {
+        "facts": facts,
+        "traceback": escape_lines(info.traceback),
+        "parent": _link(info.parent_queue, info.parent),
+        "steps": [_step_row(step) for step in _listed_steps(steps)],
+        "steps_left_out": max(0, len(steps) - STEPS_LISTED),
+    }
+    return _summary(info) | details | output
+
+
+def _output(client: Client, job: Job[Any]) -> Json:
+    try:
+        found = job.output(LINES_LISTED + 1)
+    except Error as error:  # the rest of the job can still be shown
+        return {"output": [], "output_note": page_text(str(error))}
+    lines = [plain(line) | {"text": escape_lines(shorten(line.text, CHARACTERS_MAX))} for line in found[-LINES_LISTED:]]
+    return {"output": lines, "output_note": overview.output_note(client, len(lines), is_cut=len(found) > len(lines))}
+
+
+def _listed_steps(steps: list[StepInfo]) -> list[StepInfo]:
+    """Choose up to STEPS_LISTED steps: the failed ones, then the unfinished ones, then the latest. Keep their order."""
+    importance = {"done": 0, "failed": 2}
+    ranked = sorted(range(len(steps)), key=lambda index: importance.get(steps[index].state, 1))
+    return [steps[index] for index in sorted(ranked[-STEPS_LISTED:])]
+
+
+def _step_row(step: StepInfo) -> Json:
+    return {
+        "name": page_text(step.name),
+        "kind": step.kind,
+        "state": step.state,
+        "ended_at": step.ended_at,
+        "took": overview.step_duration_text(step),
+        "outcome": page_text(overview.step_outcome_text(step)),
+        "child": _link(step.child_queue, step.child),
+    }
+
+
+def _link(queue: str | None, job_id: str | None) -> Json | None:
+    return None if job_id is None else {"queue": queue, "id": job_id, "label": page_text(job_id)}
 
 
 def _summary(info: JobInfo) -> Json:
     """Return a job's row in the list. `id` and `queue` are exact, for the buttons; `label` is the id as shown."""
+    arguments = ""
+    if info.args or info.kwargs:
+        arguments = f"({shorten(overview.arguments_text(info), ARGUMENTS_CHARACTERS_MAX)})"
+    note = info.waiting_for or info.error
+    if info.awaits_retry and info.error:
+        note = f"{info.error}; {info.waiting_for}"
     return {
         "id": info.id,
         "queue": info.queue,
-        "label": _text(info.id),
-        "function": _text(info.function),
+        "label": page_text(info.id),
+        "function": page_text(info.function),
         "state": info.state,
         "attempt": info.attempt,
-        "note": _text(info.waiting_for or info.error or ""),
+        "note": page_text(note),
+        "arguments": page_text(arguments),
+        "awaits_retry": info.awaits_retry,
         "at": info.ended_at or info.started_at or info.enqueued_at,
     }
 
 
-def _text(text: str) -> str:
+def page_text(text: str) -> str:
+    """Shorten a text of users, and make its control characters visible."""
     return escape(shorten(text, CHARACTERS_MAX))
 
 
@@ -182,14 +195,15 @@ def change_job(directory: Path, verb: str, selector: str) -> None:
             raise Conflict(f"job {escape(job_id)} was not {action.done}: its state is {job.info().state}")
 
 
-def change_queue(directory: Path, verb: str, queue: str) -> None:
-    """Carry out one of QUEUE_ACTIONS.
+def change_queue(directory: Path, verb: str, name: str) -> None:
+    """Carry out one of QUEUE_ACTIONS on the queue or schedule with this name.
 
     Raises:
-        InvalidInput: `queue` is not a valid name for a queue.
+        InvalidInput: The name is not valid.
+        UnknownJob: There is no such schedule.
     """
     with connect(directory) as client:
-        QUEUE_ACTIONS[verb](client, queue)
+        QUEUE_ACTIONS[verb](client, name)
 
 
 def list_streams(directory: Path) -> Json:
@@ -198,5 +212,5 @@ def list_streams(directory: Path) -> Json:
         streams = overview.streams(client, ANSWER_S)
     for stream in streams:
         for group in stream.groups:
-            group.blocked[:] = [record._replace(error=_text(record.error)) for record in group.blocked]
+            group.blocked[:] = [record._replace(error=page_text(record.error)) for record in group.blocked]
     return {"streams": [plain(stream) | {"retention": overview.retention_text(stream.info)} for stream in streams]}

@@ -5,7 +5,8 @@
     GET  /tasks?after=N    what workers run and have run; see `sampler`
     GET  /log              the end of each node's log
     GET  /replay           the last events, and how things were after each
-    GET  /jobs?id=I&function=F&state=S&queue=Q, /job?queue=Q&id=I, /streams      see `records`
+    GET  /jobs?id=I&function=F&state=S&queue=Q&argument=A&error=E&cursor=C, /job?queue=Q&id=I, /streams   see `records`
+    GET  /backlogs         the trend of each queue and consumer group
     POST /act              {"verb", "selector"}; the only request that changes anything
     GET  /metrics          for Prometheus, with a secret of its own; see `metrics.serve`
 
@@ -29,6 +30,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from zcluster import events
 from zcluster.dashboard import records
+from zcluster.dashboard.backlogs import BacklogSampler
 from zcluster.dashboard.pulse import Pulse
 from zcluster.dashboard.replay import replay
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
@@ -44,6 +46,7 @@ HOSTS: Final = frozenset({"127.0.0.1", "localhost"})
 WRITE: Final = "write"
 WORK: Final = "work"
 """The verbs by which the dashboard itself sends something, or no longer: writes, tasks."""
+RETRY_ALL: Final = "retry_all"
 WRITE_COMMAND: Final = "bench kv --callers 1 --rate 100"
 WORK_COMMAND: Final = "submit zcluster.dashboard.work:fetch 0.5"
 FRESH_S: Final = 0.2
@@ -63,6 +66,8 @@ SCRIPTS: Final = (
     "controls",
     "tabs",
     "apps",
+    "backlogs",
+    "job",
     "jobs",
     "streams",
     "actors",
@@ -93,6 +98,7 @@ class Dashboard(ThreadingHTTPServer):
     Args:
         port: 0: a free one.
         read_only: refuse every action.
+        faults: if false, refuse the actions on nodes and the sample load, and allow only those on jobs.
 
     Raises:
         InvalidInput: The port is taken, or not for us.
@@ -100,8 +106,17 @@ class Dashboard(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, cluster: ClusterControls, language: Language, port: int = 0, read_only: bool = False) -> None:
+    def __init__(
+        self,
+        cluster: ClusterControls,
+        language: Language,
+        port: int = 0,
+        read_only: bool = False,
+        *,
+        faults: bool = True,
+    ) -> None:
         self.read_only = read_only
+        self.faults = faults
         self.cluster = cluster
         self.language = language
         self.token = secrets.token_urlsafe(24)
@@ -109,6 +124,7 @@ class Dashboard(ThreadingHTTPServer):
         self.work = Work(cluster.directory)
         self.tasks = TaskSampler(cluster.directory)
         self.logs = LogSampler(cluster.directory, cluster.answering)
+        self.backlogs = BacklogSampler(cluster.directory)
         self.page = assemble_page()
         self._processor = ProcessorUse()
         self._lock = threading.Lock()
@@ -153,6 +169,7 @@ class Dashboard(ThreadingHTTPServer):
                 "writing": self.pulse.writing,
                 "working": self.work.active,
                 "read_only": self.read_only,
+                "faults": self.faults and not self.read_only,
             }
 
     def _look(self) -> Json:
@@ -180,13 +197,14 @@ class Dashboard(ThreadingHTTPServer):
             return str(error)
         return f"unexpected {type(error).__name__}: {error}. This is a bug in zcluster"
 
-    def act(self, verb: str, selector: str) -> None:
-        """Perform the action of a button on the page.
+    def act(self, verb: str, selector: str) -> Json:
+        """Perform the action of a button on the page. The result may have a sentence for the user in `outcome`.
 
         Raises:
             InvalidInput: The verb is unknown, or the selector is invalid.
             Exception: Any error of the equivalent command.
         """
+        answer: Json = {}
         if verb == WRITE:
             self.pulse.writing = not self.pulse.writing
         elif verb == WORK:
@@ -197,10 +215,13 @@ class Dashboard(ThreadingHTTPServer):
             records.change_job(self.cluster.directory, verb, selector)
         elif verb in records.QUEUE_ACTIONS:
             records.change_queue(self.cluster.directory, verb, selector)
+        elif verb == RETRY_ALL:
+            answer["outcome"] = records.retry_matching(self.cluster.directory, selector)
         else:
-            verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, *records.QUEUE_ACTIONS, WRITE, WORK])
+            verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, *records.QUEUE_ACTIONS, RETRY_ALL, WRITE, WORK])
             raise InvalidInput(f"no action {verb!r}; there are {verbs}")
         self._looked = float("-inf")
+        return answer
 
 
 class ProcessorUse:
@@ -225,15 +246,18 @@ class ProcessorUse:
 
 
 Query = Mapping[str, str]
-_NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "state": "", "id": "", "function": ""}
+_NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "id": "", "cursor": ""}
 """The parameters of a URL, with their defaults."""
 ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Json]]] = {
     "/state": lambda server, query: server.state(),
     "/tasks": lambda server, query: server.tasks.look(int(query["after"])),
     "/log": lambda server, query: server.logs.look(),
     "/replay": lambda server, query: server.replay(),
-    "/jobs": lambda server, query: records.list_jobs(server.cluster.directory, records.Search.of(query)),
+    "/jobs": lambda server, query: records.list_jobs(
+        server.cluster.directory, records.Search.of(query), query["cursor"]
+    ),
     "/job": lambda server, query: records.show_job(server.cluster.directory, query["queue"], query["id"]),
+    "/backlogs": lambda server, query: server.backlogs.look(),
     "/streams": lambda server, query: records.list_streams(server.cluster.directory),
 }
 """Return the JSON for one of the paths that the page asks for."""
@@ -276,12 +300,16 @@ class Handler(BaseHTTPRequestHandler):
         if asked is None:
             self._refuse(HTTPStatus.BAD_REQUEST, 'send {"verb": ..., "selector": ...}')
             return
+        verb, selector = asked
+        if not self.server.faults and verb in (*ACTIONS, WRITE, WORK):
+            self._answer_json(HTTPStatus.FORBIDDEN, {"error": "this dashboard was started with --no-faults"})
+            return
         try:
-            self.server.act(*asked)
+            answer = self.server.act(verb, selector)
         except Exception as error:
             self._answer_json(HTTPStatus.CONFLICT, {"error": self.server.explain(error)})
         else:
-            self._answer_json(HTTPStatus.OK, {})
+            self._answer_json(HTTPStatus.OK, answer)
 
     def _answer_page(self) -> None:
         nonce = secrets.token_urlsafe(16)

@@ -23,8 +23,8 @@ Read in this order:
     branches      the order of events in an async workflow; `fallbacks` keeps its timeouts across retries
     children      storing a workflow's children, and `child_retries`; `messages` has the values of `send`
     journal       a run's reads and fenced writes; `uncommitted` holds back steps until their SQL transaction commits
-    calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging
-                  and cancelling many jobs) and `controls` (pauses and stored schedules)
+    calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `search`,
+                  `bulk` (changing many jobs) and `controls` (pauses and stored schedules)
 
 In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `event_loop` and `stacks`
 (where a job hung).
@@ -32,7 +32,7 @@ In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries
 The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing`, `difference` and
 `restoring` (arguments and results), `shell_arguments`, `exceptions` and `replay` (their stored forms), `direct` (a call
 without a job), `django_tasks`, `options` and `request` (a new job), `presence` (proof of death), `rate`, `room` (a full
-store), `logs`, and `info` and `overview` (reports).
+store), `logs`, `output` (what a job has printed), and `info`, `overview` and `step_report` (reports).
 """
 
 from __future__ import annotations

@@ -2,32 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import warnings
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, overload
 
-from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run_async
+from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import LimitReached, Unknown
-from zcluster.jobs import bulk, calls, controls, enqueueing, overview
+from zcluster.jobs import bulk, calls, controls, enqueueing, overview, search, step_report
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.client import BaseJob, BaseJobs
 from zcluster.jobs.definition import Function
-from zcluster.jobs.info import JobInfo, QueueInfo, StoredScheduleInfo
-from zcluster.jobs.options import Duration
+from zcluster.jobs.info import JobInfo, JobPage, OutputLine, QueueInfo, StepInfo, StoredScheduleInfo
+from zcluster.jobs.options import Duration, checked_queue
 from zcluster.jobs.records import State
 from zcluster.jobs.request import template_of
+from zcluster.jobs.search import Order, Query
 from zcluster.jobs.transitions import add_write
 from zcluster.platform.clock import monotonic
+
+if TYPE_CHECKING:
+    from zcluster.api import AsyncClient
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncJob(BaseJob[HasKV], Generic[T]):
+class AsyncJob(BaseJob["AsyncClient"], Generic[T]):
     """A `Job` whose calls are awaited. Cancelling a wait leaves the job alone."""
+
+    _client: AsyncClient
 
     async def result(self, timeout: float | None = None) -> T:
         """See Job.result."""
@@ -44,6 +51,15 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
         """See Job.info."""
         return await run_async(self._client.kv, calls.info(self._handle, reveal))
 
+    async def steps(self, *, reveal: bool = False) -> list[StepInfo]:
+        """See Job.steps."""
+        return await run_async(self._client.kv, step_report.describe(self._handle, reveal))
+
+    async def output(self, limit: int = 1000) -> list[OutputLine]:
+        """See Job.output."""
+        stored = await run_async(self._client.kv, calls.load(self._handle))
+        return await asyncio.to_thread(self._read_output, stored, limit)
+
     async def updates(self, timeout: float | None = None) -> AsyncIterator[JobInfo]:
         """See Job.updates."""
         deadline, last = calls.deadline_after(timeout), None
@@ -54,9 +70,9 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
         """See Job.cancel."""
         return await run_async(self._client.kv, calls.cancel(self._handle, running))
 
-    async def retry(self) -> bool:
+    async def retry(self, *, now: bool = False) -> bool:
         """See Job.retry."""
-        return await run_async(self._client.kv, calls.retry(self._handle))
+        return await run_async(self._client.kv, calls.retry(self._handle, now))
 
     async def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """See Job.send."""
@@ -66,7 +82,7 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
         )
 
 
-class AsyncJobs(BaseJobs[HasKV]):
+class AsyncJobs(BaseJobs["AsyncClient"]):
     """The type of `client.aio.jobs`. Concurrent calls of one event loop share their writes."""
 
     @overload
@@ -143,6 +159,44 @@ class AsyncJobs(BaseJobs[HasKV]):
         kv = self._client.kv
         stored = await run_async(kv, calls.select(state, queue, function, limit, newest))
         return await run_async(kv, calls.describe(stored, self._directory))
+
+    async def search(
+        self,
+        state: State | None = None,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        argument: str | None = None,
+        error: str | None = None,
+        id_prefix: str | None = None,
+        order: Order = "newest",
+        limit: int = 100,
+        after: str | None = None,
+    ) -> JobPage:
+        """See Jobs.search."""
+        query = Query(state, self._scope(queue), function, argument, error, id_prefix)
+        return await run_async(self._client.kv, search.page(query, order, limit, after, self._directory))
+
+    async def retry_all(
+        self,
+        state: State = "failed",
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        argument: str | None = None,
+        error: str | None = None,
+        id_prefix: str | None = None,
+        progress: bulk.Progress | None = None,
+    ) -> builtins.list[AsyncJob[Any]]:
+        """See Jobs.retry_all."""
+        query = Query(state, self._scope(queue), function, argument, error, id_prefix)
+        retried = await run_async(self._client.kv, bulk.retry_all(query, progress))
+        return [AsyncJob(self._client, Handle(job.queue, job.id, self._directory)) for job in retried]
+
+    async def trend(self, queue: str | None = None, seconds: float = DEFAULT_S) -> Trend:
+        """See Jobs.trend."""
+        read = partial(overview.read_backlog, checked_queue(self._one_queue(queue)), self._directory)
+        return await run_async(self._client.kv, measure(read, seconds))
 
     async def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """See Jobs.queues."""

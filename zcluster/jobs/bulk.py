@@ -1,4 +1,4 @@
-"""Purging and cancelling any number of jobs, as steps.
+"""Purging, cancelling and retrying any number of jobs, as steps.
 
 A replica applies one request at a time, so a large listing or transaction would hold up every other client. The jobs
 are therefore read and changed in small requests, with a pause after each. Each job changes as a whole, so a call that
@@ -8,16 +8,17 @@ is interrupted can simply be repeated.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Error, InvalidInput, TooLarge, Unknown
-from zcluster.jobs import options, records, transitions
-from zcluster.jobs.calls import StoredJob, function_name, named_queues
+from zcluster.jobs import options, records, search, transitions
+from zcluster.jobs.calls import StoredJob, function_name, named_queues, retry_write
 from zcluster.jobs.definition import Function
+from zcluster.jobs.info import JobInfo
 from zcluster.jobs.overview import listing, read
 from zcluster.jobs.records import JobRecord, QueueKeys
 from zcluster.jobs.room import transact
@@ -32,6 +33,7 @@ PAUSE_SHARE: Final = 1.0
 PAUSE_S_MAX: Final = 0.05
 OUTAGE_S_MAX: Final = 30.0
 
+J = TypeVar("J", StoredJob, JobInfo)
 Progress = Callable[[int], object]
 Decide = Callable[[StoredJob], Steps[Write | None]]
 
@@ -130,6 +132,76 @@ def cancel_all(
     return sweep.count
 
 
+def retry_all(query: search.Query, progress: Progress | None) -> Steps[list[StoredJob]]:
+    """Retry the jobs that match, and return them. A job that changes after the search is left alone."""
+    if query.state not in ("failed", "cancelled", "waiting"):
+        raise InvalidInput(f"retry_all takes jobs that are failed, cancelled or waiting, not {query.state!r}")
+    matches: list[StoredJob] = []
+    yield from search.find(query, matches.extend)
+    matches.sort(key=lambda job: job.record.created)
+    matches = children_first(matches, lambda job: job.record.parent.id if job.record.parent else None)
+    retried: list[StoredJob] = []
+    for start in range(0, len(matches), BATCH):
+        began = monotonic()
+        try:
+            yield from _retry_together(matches[start : start + BATCH], retried)
+        except Error as error:
+            error.args = (f"at least {len(retried):,} jobs were retried; repeat the call for the rest: {error}",)
+            raise
+        if progress is not None:
+            run_users_code(progress, len(retried))
+        yield _pause_after(began)
+    return retried
+
+
+def _retry_together(jobs: list[StoredJob], retried: list[StoredJob]) -> Steps[None]:
+    """Retry jobs in one transaction, or one by one if that fails. Add them to `retried`."""
+    eligible = []
+    writes = []
+    for job in jobs:
+        write = retry_write(job, now=True)
+        if write is not None:
+            eligible.append(job)
+            writes.append(write)
+    if writes and (yield from _try_commit(writes)):
+        retried += eligible
+    elif len(eligible) > 1:
+        for job in eligible:
+            yield from _retry_together([job], retried)
+
+
+def children_first(jobs: Sequence[J], parent_of: Callable[[J], str | None]) -> list[J]:
+    """Put children before their parents, so that a workflow does not wake to their old failures.
+
+    The jobs of one generation keep their order, which matters to those with the same key.
+    """
+    parents = {job.id: parent_of(job) for job in jobs}
+
+    def count_ancestors(job: J) -> int:
+        ancestors = set()
+        parent = parent_of(job)
+        while parent is not None and parent in parents and parent not in ancestors:  # ids can be used again
+            ancestors.add(parent)
+            parent = parents[parent]
+        return len(ancestors)
+
+    return sorted(jobs, key=count_ancestors, reverse=True)
+
+
+def _try_commit(writes: list[Write]) -> Steps[bool]:
+    """Commit writes in one transaction. Return False if a job has changed, or if they are too large together."""
+    try:
+        return bool((yield partial(transact, writes)))
+    except TooLarge:
+        if len(writes) == 1:
+            raise
+        return False
+
+
+def _pause_after(began: float) -> Sleep:
+    return Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (monotonic() - began)))
+
+
 class _Sweep:
     """Goes through all jobs, and commits the write that `decide` returns for each. `count` is their number."""
 
@@ -176,7 +248,7 @@ class _Sweep:
             if not (yield from self._commit(batch, doubted)):
                 for write in batch:
                     yield from self._commit_one(keys, write, decide, doubted)
-            yield Sleep(min(PAUSE_S_MAX, PAUSE_SHARE * (monotonic() - began)))
+            yield _pause_after(began)
         if self._progress is not None:
             run_users_code(self._progress, self.count)
         if len(page) != PAGE:
@@ -191,17 +263,13 @@ class _Sweep:
             write = yield from _decided(keys, first.key, value, decide)
 
     def _commit(self, writes: list[Write], doubted: list[Write]) -> Steps[bool]:
-        """Commit writes in one transaction. Return False if a job has changed, or the transaction is too large."""
+        """Like `_try_commit`, and count the writes."""
         try:
-            if not (yield partial(transact, writes)):
+            if not (yield from _try_commit(writes)):
                 return False
         except Unknown:
             doubted += writes
             raise
-        except TooLarge:
-            if len(writes) == 1:
-                raise
-            return False
         self.count += len(writes)
         return True
 

@@ -25,7 +25,7 @@ from zcluster.errors import (
 )
 from zcluster.jobs import declarations, definition, messages, options, records, room, transitions
 from zcluster.jobs.definition import Function
-from zcluster.jobs.info import JobInfo, attempt_info, failure, job_info
+from zcluster.jobs.info import HIDDEN, JobInfo, attempt_info, failure, job_info
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
 from zcluster.jobs.records import ENDED, STATES, JobRecord, QueueKeys
@@ -36,6 +36,8 @@ from zcluster.platform.clock import monotonic
 from zcluster.text.formatting import plural
 
 PAGE: Final = 2_000
+SCAN_PAGE: Final = 500
+"""A replica serves nobody else while it lists, so a scan of all jobs asks for few at a time."""
 
 
 class StoredJob(NamedTuple):
@@ -96,22 +98,23 @@ def function_name(function: Function | str | None) -> str | None:
     return definition.required_spec(function).name
 
 
-def select(
-    state: str | None, queue: str | None, function: Function | str | None, limit: int | None, newest: bool = False
-) -> Steps[list[StoredJob]]:
-    """Return the jobs that match, in order of age. Keys are in the order of ids, so a limit saves no reads."""
+def scan(
+    state: str | None,
+    queue: str | None,
+    function: Function | str | None,
+    visit: Callable[[list[StoredJob]], Steps[None]],
+    id_prefix: str = "",
+) -> Steps[None]:
+    """Read all jobs a page at a time, and pass those that match to `visit`. Log a warning about unreadable ones."""
     if state is not None and state not in STATES:
         raise InvalidInput(f"state must be one of {', '.join(STATES)}, not {state!r}")
     name = function_name(function)
-    newest = options.checked_flag("newest", newest)
-    if limit is not None:
-        options.checked_integer("limit", limit, 0)
-    selected: list[StoredJob] = []
     unreadable: list[StorageError] = []
     for queue_name in (yield from named_queues(queue)):
         keys = QueueKeys(queue_name)
         after = None
-        while page := (yield from listing(keys.jobs, after, PAGE)):
+        while page := (yield from listing(keys.jobs + id_prefix, after, SCAN_PAGE)):
+            jobs = []
             for after, value in page.items():
                 try:
                     record = records.JOB.read(after, value)
@@ -119,13 +122,30 @@ def select(
                     unreadable.append(error)
                     continue
                 if state in (None, record.state) and name in (None, record.function):
-                    selected.append(StoredJob(queue_name, after[len(keys.jobs) :], value, record))
-            if limit is not None and len(selected) > 2 * limit:
-                selected = _by_age(selected, newest)[:limit]
-            if len(page) < PAGE:
+                    jobs.append(StoredJob(queue_name, after[len(keys.jobs) :], value, record))
+            yield from visit(jobs)
+            if len(page) < SCAN_PAGE:
                 break
     if unreadable:
         LOGGER.warning("the listing leaves out %s: %s", plural(len(unreadable), "job"), unreadable[0])
+
+
+def select(
+    state: str | None, queue: str | None, function: Function | str | None, limit: int | None, newest: bool = False
+) -> Steps[list[StoredJob]]:
+    """Return the jobs that match, in order of age. Keys are in the order of ids, so a limit saves no reads."""
+    newest = options.checked_flag("newest", newest)
+    if limit is not None:
+        options.checked_integer("limit", limit, 0)
+    selected: list[StoredJob] = []
+
+    def keep(jobs: list[StoredJob]) -> Steps[None]:
+        yield from ()  # it reads nothing
+        selected.extend(jobs)
+        if limit is not None and len(selected) > 2 * limit:
+            selected[:] = _by_age(selected, newest)[:limit]
+
+    yield from scan(state, queue, function, keep)
     return _by_age(selected, newest)[:limit]
 
 
@@ -170,7 +190,7 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
 
 
 # -- one job ----------------------------------------------------------------------------------------------------------
-def _load(job: Handle) -> Steps[StoredJob]:
+def load(job: Handle) -> Steps[StoredJob]:
     key = QueueKeys(job.queue).jobs + job.id
     return _stored(job, key, (yield from read(key)))
 
@@ -184,7 +204,7 @@ def _stored(job: Handle, key: str, value: bytes | None) -> StoredJob:
 
 def info(job: Handle, reveal: bool = False) -> Steps[JobInfo]:
     """Read all that is known about a job. With `reveal`, include arguments that its function hides."""
-    stored = yield from _load(job)
+    stored = yield from load(job)
     return (yield from _full_info(stored, job.directory, options.checked_flag("reveal", reveal)))
 
 
@@ -211,7 +231,7 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
         progress=shown(values[data.progress]) if data.progress in values else None,
         steps=[messages.shown_step(key[len(data.steps) :]) for key in sorted(steps, key=steps.__getitem__)],
         unreceived={
-            name: ["<hidden>" if is_hidden else shown(value) for value in queue]
+            name: [HIDDEN if is_hidden else shown(value) for value in queue]
             for name, queue in messages.unreceived(data, values).items()
         },
         attempts=[attempt_info(attempt) for attempt in sorted(attempts, key=lambda attempt: attempt.attempt)],
@@ -278,7 +298,7 @@ def next_update(job: Handle, last: Update | None, deadline: float) -> Steps[Upda
     keys = QueueKeys(job.queue)
     while True:
         revision = yield from retrying(current_revision(), is_late)
-        stored = yield from retrying(_load(job), is_late)
+        stored = yield from retrying(load(job), is_late)
         record = stored.record
         progress = yield from retrying(read(keys.data(job.id, record).progress), is_late)
         mark = (record.state, record.attempt, progress)
@@ -327,7 +347,7 @@ def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | 
     """
     keys = QueueKeys(job.queue)
     while True:
-        writes = decide(keys, (yield from _load(job)))
+        writes = decide(keys, (yield from load(job)))
         if isinstance(writes, bool):
             return writes
         if (yield partial(room.transact, writes)):
@@ -347,15 +367,25 @@ def cancel(job: Handle, running: bool) -> Steps[bool]:
     return _update(job, decide)
 
 
-def retry(job: Handle) -> Steps[bool]:
-    """Put a failed or cancelled job back into its queue. Return False for a job in any other state."""
+def retry(job: Handle, now: bool = False) -> Steps[bool]:
+    """Put a failed or cancelled job back into its queue; with `now`, also end a back-off. Else return False."""
+    options.checked_flag("now", now)
 
     def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
-        if stored.record.state not in ("failed", "cancelled"):
-            return False
-        return [transitions.retry(keys, stored, CLOCK.read())]
+        write = retry_write(stored, now)
+        return False if write is None else [write]
 
     return _update(job, decide)
+
+
+def retry_write(job: StoredJob, now: bool) -> Write | None:
+    """Return the write for `retry`, or None if the job's state allows none."""
+    keys = QueueKeys(job.queue)
+    if job.record.state in ("failed", "cancelled"):
+        return transitions.retry(keys, job, CLOCK.read())
+    if now and records.awaits_retry(job.record):
+        return transitions.end_backoff(keys, job)
+    return None
 
 
 def send(job: Handle, name: str, value: object, message_id: str | None, value_bytes_max: int) -> Steps[bool]:
@@ -365,7 +395,7 @@ def send(job: Handle, name: str, value: object, message_id: str | None, value_by
         options.checked_name("the id of a value", message_id)
     message = PLAIN.encode(value, f"the value of the signal {name!r}")
     check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
-    stored = yield from _load(job)
+    stored = yield from load(job)
     keys = QueueKeys(job.queue)
     data = keys.data(job.id, stored.record)
     if stored.record.state in ("done", "cancelled"):

@@ -8,26 +8,27 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
-from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run
-from zcluster.errors import InvalidInput, LimitReached, Unknown
-from zcluster.jobs import bulk, calls, controls, enqueueing, overview
-from zcluster.jobs.calls import Handle
+from zcluster.coordination.trend import DEFAULT_S, Trend, measure
+from zcluster.errors import InvalidInput, LimitReached, NotSupported, Unknown
+from zcluster.jobs import bulk, calls, controls, enqueueing, overview, search, step_report
+from zcluster.jobs.calls import Handle, StoredJob
 from zcluster.jobs.definition import DEFAULT_QUEUE, Function
-from zcluster.jobs.info import JobInfo, QueueInfo, StoredScheduleInfo
-from zcluster.jobs.options import Duration
+from zcluster.jobs.info import JobInfo, JobPage, OutputLine, QueueInfo, StepInfo, StoredScheduleInfo
+from zcluster.jobs.options import Duration, checked_integer, checked_queue
 from zcluster.jobs.records import State
 from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options, template_of
+from zcluster.jobs.search import Order, Query
 from zcluster.jobs.transitions import add_write
 from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.api import AsyncClient, Client
     from zcluster.jobs.runner import JobRunner, Source
 
 P = ParamSpec("P")
 T = TypeVar("T")
-C = TypeVar("C", bound=HasKV)
+C = TypeVar("C", bound="Client | AsyncClient")
 
 
 class BaseJob(Generic[C]):
@@ -49,6 +50,17 @@ class BaseJob(Generic[C]):
     @property
     def _identity(self) -> tuple[str, str, str]:
         return self._handle.directory, self.queue, self.id
+
+    def _read_output(self, stored: StoredJob, limit: int) -> list[OutputLine]:
+        from zcluster.jobs import output
+
+        checked_integer("limit", limit, 1)
+        host = self._client.systems.tasks.spec
+        if host is None:
+            raise NotSupported(
+                "a job's output lies on the host that ran it: connect to the cluster there, or see Dask's or Ray's logs"
+            )
+        return output.read(host.path, self.queue, self.id, stored.record.created, limit)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, BaseJob) and self._identity == other._identity
@@ -96,7 +108,7 @@ class BaseJobs(Generic[C]):
         return type(self)(self._client, self._directory, self._options.updated(options))
 
     def _scope(self, queue: str | None) -> str | None:
-        """Return the queue for `purge` or `cancel_all`: the given one, else that of `options`, else None for all."""
+        """Return the queue for a call on many jobs: the given one, else that of `options`, else None for all."""
         chosen = self._options
         if chosen.id or chosen.key or chosen.unique or chosen.transaction is not None:
             raise InvalidInput(
@@ -106,7 +118,7 @@ class BaseJobs(Generic[C]):
         return chosen.queue or None if queue is None else queue
 
     def _one_queue(self, queue: str | None) -> str:
-        """Return the queue for `pause` or `resume`: the given one, else that of `options`, else the default."""
+        """Return the queue for a call on one queue: the given one, else that of `options`, else the default."""
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
@@ -138,6 +150,21 @@ class Job(BaseJob["Client"], Generic[T]):
         """Return the job's state, arguments, progress, steps and outcome. `reveal` overrides `hide_arguments`."""
         return run(self._client.kv, calls.info(self._handle, reveal))
 
+    def steps(self, *, reveal: bool = False) -> list[StepInfo]:
+        """Return a workflow's steps and children in order, with their times and outcomes, and the wait that it is in.
+
+        A step appears when its function has ended. `hide_arguments` hides the results, unless `reveal` is true.
+        """
+        return run(self._client.kv, step_report.describe(self._handle, reveal))
+
+    def output(self, limit: int = 1000) -> list[OutputLine]:
+        """Return the last lines that the job has printed or logged on this host, as far as the logs still have them.
+
+        Raises:
+            NotSupported: This client's tasks do not run on a cluster of zcluster.
+        """
+        return self._read_output(run(self._client.kv, calls.load(self._handle)), limit)
+
     def updates(self, timeout: float | None = None) -> Iterator[JobInfo]:
         """Yield the job's `info` now, and whenever its state, attempt or progress has changed, until it has ended.
 
@@ -158,12 +185,15 @@ class Job(BaseJob["Client"], Generic[T]):
         """
         return run(self._client.kv, calls.cancel(self._handle, running))
 
-    def retry(self) -> bool:
+    def retry(self, *, now: bool = False) -> bool:
         """Enqueue a failed or cancelled job again, with its stored steps. Return False for a job in another state.
 
         A workflow then retries the children that have made it fail.
+
+        Args:
+            now: also end the back-off of a job that waits for a retry. Delays and sleeps go on.
         """
-        return run(self._client.kv, calls.retry(self._handle))
+        return run(self._client.kv, calls.retry(self._handle, now))
 
     def send(self, name: str, value: object = True, *, id: str | None = None) -> bool:
         """Give a plain value to the job's `Run.receive(name)`. The values of one name are received in order.
@@ -278,6 +308,60 @@ class Jobs(BaseJobs["Client"]):
         """Like `list`, but return each job's `info`, without traceback, steps, progress and values above 1 KiB."""
         kv = self._client.kv
         return run(kv, calls.describe(run(kv, calls.select(state, queue, function, limit, newest)), self._directory))
+
+    def search(
+        self,
+        state: State | None = None,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        argument: str | None = None,
+        error: str | None = None,
+        id_prefix: str | None = None,
+        order: Order = "newest",
+        limit: int = 100,
+        after: str | None = None,
+    ) -> JobPage:
+        """Return one page of the jobs that meet all conditions, as in `describe`. Each call reads every job.
+
+        Args:
+            argument: a text that occurs in an argument, at any depth; or "NAME=VALUE", for a parameter or field with
+                exactly that value. Case is ignored. Hidden arguments never match.
+            error: a text that occurs in the latest error, such as "KeyError". Case is ignored.
+            order: "newest" or "oldest" by the time of enqueueing, or "latest" for the last to have ended.
+            after: the `next` of the previous page.
+
+        Raises:
+            InvalidInput: A text is empty, or `after` is not from a page in this order.
+        """
+        query = Query(state, self._scope(queue), function, argument, error, id_prefix)
+        return run(self._client.kv, search.page(query, order, limit, after, self._directory))
+
+    def retry_all(
+        self,
+        state: State = "failed",
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        argument: str | None = None,
+        error: str | None = None,
+        id_prefix: str | None = None,
+        progress: bulk.Progress | None = None,
+    ) -> builtins.list[Job[Any]]:
+        """Retry the jobs that `search` finds with these conditions, and return them. Children come before parents.
+
+        Args:
+            state: "failed" or "cancelled"; or "waiting", to end the back-off of those that wait for a retry.
+            progress: as for `purge`.
+        """
+        query = Query(state, self._scope(queue), function, argument, error, id_prefix)
+        retried = run(self._client.kv, bulk.retry_all(query, progress))
+        return [Job(self._client, Handle(job.queue, job.id, self._directory)) for job in retried]
+
+    def trend(self, queue: str | None = None, seconds: float = DEFAULT_S) -> Trend:
+        """Watch a queue, by default "default", for `seconds`, and return whether it is catching up."""
+        read = partial(overview.read_backlog, checked_queue(self._one_queue(queue)), self._directory)
+        return run(self._client.kv, measure(read, seconds))
 
     def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """Return the counts, job runners, schedules and problems of each queue. Large queues are not listed for it."""

@@ -30,6 +30,7 @@ from zcluster.jobs import (
     hooks,
     logs,
     messages,
+    output,
     parameters,
     rate,
     records,
@@ -193,6 +194,7 @@ class JobTask:
         self._runner_mark = runner_mark(target.runner)
         self._connect = partial(_connect, target.store)
         self._presence = _presence(target.directory) if target.directory else None
+        self._recorder = output.start_recording()
         start_hooks, self._around = target.hooks or hooks.defined()
         hooks.start_process(start_hooks)
         # A job that leaves the directory must not take later ones along. Overlapping jobs cannot own the directory.
@@ -219,6 +221,7 @@ class JobTask:
                     return self._attempt(journal, run, arguments)
             finally:
                 current.reset(token)
+                self._finish_output(run)
         finally:
             self._clear_mark(mark)
             if self._directory:
@@ -271,9 +274,15 @@ class JobTask:
                     if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
                         raise
                     return self._raised(journal, error, forks), monotonic_ns() - began
+                finally:
+                    self._finish_output(run)
                 return self._returned(journal, result, forks), monotonic_ns() - began
         finally:
             self._clear_mark(mark)
+
+    def _finish_output(self, run: Run) -> None:
+        if self._recorder is not None:
+            self._recorder.finish_lines(run)
 
     def _set_mark(self, job_id: str) -> int:
         """Set the mark that proves this run alive, and return it; return 0 if there are no marks.

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
 from zcluster.base.types import SECOND
 from zcluster.errors import JobCancelled, JobFailed
-from zcluster.jobs.records import AttemptRecord, JobRecord, State, StoredSchedule
+from zcluster.jobs.records import AttemptRecord, JobRecord, State, StoredSchedule, awaits_retry
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.values import shown, shown_arguments
+
+HIDDEN: Final = "<hidden>"
 
 
 class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,10 +36,11 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
         error: the latest exception, as "ValueError: text", or the reason for a cancellation; empty once it is done.
         error_type: the exception's class, as "builtins.ValueError".
         progress: the latest value of `Run.progress`.
-        steps: the names of its stored steps, in order.
+        steps: the names of its stored steps, in order. `Job.steps` has their details.
         unreceived: name -> the values of `Job.send` that it has not received, in order.
         waiting_for: a sentence that says why it waits; empty in other states.
-        parent: the id of the job that has enqueued it as a child.
+        parent, parent_queue: the id and queue of the job that has enqueued it as a child.
+        awaits_retry: it waits after a failed attempt or a `Retry`; `Job.retry(now=True)` ends its back-off.
         runner: the id of the job runner that runs it.
         attempts: the latest 20 attempts that ended without a result, oldest first.
         arguments_hidden: its function has `hide_arguments`, so only `Job.info(reveal=True)` has args and kwargs.
@@ -72,6 +75,53 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     attempts: list[AttemptInfo] = []
     arguments_hidden: bool = False
     unreceived: dict[str, list[Any]] = {}
+    parent_queue: str | None = None
+    awaits_retry: bool = False
+
+
+class JobPage(msgspec.Struct, frozen=True, kw_only=True):
+    """One page of `Jobs.search`.
+
+    Attributes:
+        total: the number of jobs that match, on all pages.
+        next: the `after` of the next page; None on the last one.
+    """
+
+    jobs: list[JobInfo]
+    total: int
+    next: str | None
+
+
+class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of a workflow. That of a child has the child's state, end and outcome.
+
+    Attributes:
+        kind: "step", "transaction", "sleep", "receive" or "child". A transaction that has failed is a "step".
+        state: "done", "failed" or "waiting"; for a child, any state of a job, or "deleted".
+        started_at: when its function was called, or its child enqueued; None for other kinds.
+        error: its latest exception, unless it has succeeded since.
+        waiting_for: a sentence about the sleep or `receive` in which the workflow waits.
+        child, child_queue: the child's id and queue.
+    """
+
+    name: str
+    kind: str
+    state: str
+    started_at: float | None = None
+    ended_at: float | None = None
+    result: Any = None
+    error: str = ""
+    waiting_for: str = ""
+    child: str | None = None
+    child_queue: str | None = None
+
+
+class OutputLine(msgspec.Struct, frozen=True, kw_only=True):
+    """A line that a job has printed or logged, without its newline."""
+
+    at: float
+    attempt: int
+    text: str
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -231,6 +281,8 @@ def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobI
         error=record.error,
         error_type=record.error_type,
         parent=None if record.parent is None else record.parent.id,
+        parent_queue=None if record.parent is None else record.parent.queue,
+        awaits_retry=awaits_retry(record),
         runner=runner,
         unique=record.unique or None,
         arguments_hidden=record.hidden,

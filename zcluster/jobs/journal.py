@@ -75,9 +75,9 @@ def patiently(call: Callable[[], T]) -> T:
         time.sleep(RETRY_S)
 
 
-def step_write(key: str, kind: str, value: bytes) -> Write:
+def step_write(key: str, kind: str, value: bytes, began: int = 0) -> Write:
     """Return the write that stores a StepRecord once."""
-    return Write(key, None, records.encode(StepRecord(FORMAT, kind, CLOCK.read(), value)))
+    return Write(key, None, records.encode(StepRecord(FORMAT, kind, CLOCK.read(), value, began)))
 
 
 class Journal:
@@ -258,9 +258,9 @@ class Journal:
             self.end(Suspend())
         return stored is not None
 
-    def store_outcome(self, name: str, kind: str, value: bytes) -> None:
+    def store_outcome(self, name: str, kind: str, value: bytes, began: int = 0) -> None:
         """Store a fact that later runs must see too, other than a finished step, and add it to `outcomes`."""
-        self.commit(step_write(self.data.outcomes + name, kind, value))
+        self.commit(step_write(self.data.outcomes + name, kind, value, began))
         self.outcomes[name] = StepRecord(FORMAT, kind, 0, value)
 
     def flush_history(self) -> None:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from zcluster.base.histogram import TASKS_MS
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import Steps
+from zcluster.coordination.trend import Reading
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.info import FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
@@ -31,7 +32,8 @@ from zcluster.jobs.records import (
     SummaryRecord,
 )
 from zcluster.jobs.schedule import NEVER, Schedule
-from zcluster.text.formatting import plural
+from zcluster.platform.clock import monotonic
+from zcluster.text.formatting import plural, span_text
 
 EXACT_MAX: Final = 2_000
 DEPLOY: Final = "zcluster jobs deploy MODULE"
@@ -135,6 +137,30 @@ def queues(directory: str) -> Steps[list[QueueInfo]]:
         if info.runners or any(info.counts.values()) or info.schedules or info.undeployed_schedules or info.paused:
             infos.append(info)
     return infos
+
+
+def read_backlog(queue: str, directory: str) -> Steps[Reading]:
+    return reading_of((yield from _queue_info(QueueKeys(queue), directory)))
+
+
+def reading_of(queue: QueueInfo) -> Reading:
+    """Return a queue's backlog for a `Trend`: the waiting jobs that are due."""
+    ended = sum(sum(figures.ended.values()) for figures in queue.figures.values())
+    return Reading(monotonic(), max(0, queue.counts["waiting"] - queue.delayed), ended, _backlog_reason(queue))
+
+
+def _backlog_reason(queue: QueueInfo) -> str:
+    """Return a queue's problems, or else describe the function whose job has been due for longest."""
+    due_since = {name: figures.oldest_due_at for name, figures in queue.figures.items() if figures.oldest_due_at}
+    if queue.problems or not due_since:
+        return "; ".join(queue.problems)
+    function = min(due_since, key=due_since.__getitem__)
+    figures = queue.figures[function]
+    reason = f"{function} has waited longest, with {plural(queue.counts['running'], 'job')} of the queue running"
+    runs = sum(figures.run_counts)
+    if runs:
+        reason += f"; its runs take {span_text(figures.run_seconds / runs)} on average"
+    return reason
 
 
 def stored_summary(keys: QueueKeys) -> Steps[SummaryRecord]:

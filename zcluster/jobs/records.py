@@ -43,7 +43,7 @@ INLINE_BYTES_MAX: Final = 1024
 RESERVE: Final = bytes(64)
 """The padding of a new job: enough for its claim and a small result."""
 STEP_HEADER_BYTES: Final = 32
-"""The most that a StepRecord adds to its value."""
+"""The most that a StepRecord adds to a result."""
 ADAPTER_OPERATIONS_MAX: Final = 124
 """The operations of one transaction on an adapter. etcd takes 128."""
 ATTEMPTS_KEPT: Final = 20
@@ -345,12 +345,16 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A finished step of a workflow, or an outcome. A step's `kind` is the method of `Run` that has stored it."""
+    """A finished step of a workflow, or an outcome. A step's `kind` is the method of `Run` that has stored it.
+
+    `began` is the time at which the function of a step was called.
+    """
 
     format: int
     kind: str
     at: int
     value: bytes
+    began: int = 0
 
 
 R = TypeVar("R", bound=msgspec.Struct)
@@ -427,6 +431,11 @@ def schedule_key(function: str) -> str:
 def stored_schedule_key(name: str) -> str:
     """Return the `key` option of a stored schedule's jobs, which keeps them from overlapping."""
     return f"schedule named {name}"
+
+
+def awaits_retry(record: JobRecord) -> bool:
+    """Return whether a job was given a back-off, after an exception or `Retry`, and has not been claimed since."""
+    return record.state == "waiting" and bool(record.started and record.due) and not record.resumes
 
 
 def hook_id(job_id: str, failed: JobRecord, number: int) -> str:

@@ -10,11 +10,12 @@ A step that has succeeded never looks like a failed one. If its result cannot be
 from __future__ import annotations
 
 import inspect
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -27,6 +28,8 @@ from zcluster.jobs.journal import LOGGER, Journal, enclosing_step, step_write
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.uncommitted import UncommittedSteps
 from zcluster.jobs.values import Signature
+
+FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
 
 
 class Encoded(NamedTuple):
@@ -79,12 +82,14 @@ class Call:
     Attributes:
         number: counts the calls with this name in a run, from 1.
         used_names: the names that the run may not use again.
+        began: the time at which it was last attempted.
     """
 
     journal: Journal
     name: str
     number: int
     used_names: set[str]
+    began: int = field(default=0, init=False)
 
     @property
     def failure_name(self) -> str:
@@ -103,13 +108,14 @@ class Call:
     def store_failure(self, error: Exception) -> None:
         from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
 
-        size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - records.STEP_HEADER_BYTES
+        size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - FAILURE_HEADER_BYTES
         self.journal.flush_history()  # the step may have failed because it was cancelled
-        self.journal.store_outcome(self.failure_name, "failure", dump_exception(error, size_bytes_max))
+        self.journal.store_outcome(self.failure_name, "failure", dump_exception(error, size_bytes_max), self.began)
 
     @contextmanager
     def attempting(self) -> Iterator[None]:
         """Store the exception of the block, or raise the stored one. The function may then try that step again."""
+        self.began = time.time_ns()
         token = enclosing_step.set(self.name)
         try:
             self.repeat_failure()
@@ -183,7 +189,7 @@ class StepCall(Call):
             journal.check_size(encoded.value + encoded.pickle, f"the result of step {name!r} has")
         except (WrongType, TooLarge) as error:
             journal.halt(error)
-        write = step_write(journal.data.steps + name, "step", encoded.value)
+        write = step_write(journal.data.steps + name, "step", encoded.value, self.began)
         if encoded.pickle:
             exact = step_write(f"{journal.data.outcomes}exact {name}", "exact", encoded.pickle)
             write = replace(write, others=((exact.key, exact.value),))

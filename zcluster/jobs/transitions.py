@@ -486,6 +486,12 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
     return _write(keys, job, new, others)
 
 
+def end_backoff(keys: QueueKeys, job: Stored) -> Write:
+    """Let a job that awaits a retry start at once. It gains no retries."""
+    old = job.record
+    return _write(keys, job, replace(old, serial=old.serial + 1, due=0, due_set=0))
+
+
 def delete(keys: QueueKeys, job: Stored) -> Write:
     """Delete a job with its data."""
     prefix = keys.data(job.id, job.record).prefix if job.record.has_data else ""

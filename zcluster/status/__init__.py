@@ -12,8 +12,9 @@
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster
+    trends        reads the backlogs of its queues and consumer groups
 
-All but `overview` are pure. `admin.report` builds a `Status`; the command line, the metrics and the dashboard show it.
+All but the last two are pure. `admin.report` builds a `Status`; the commands, the metrics and the dashboard show it.
 The codes of problems and fixes are in `base.problems`, because the replicas and the supervisor use them too.
 """
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.platform.clock import monotonic
 from zcluster.status.records import ActorStatus, JobFunction, StreamStatus
-from zcluster.text.formatting import duration_text, size_text
+from zcluster.text.formatting import duration_text, size_text, span_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.info import FunctionInfo, JobInfo, QueueInfo, StoredScheduleInfo
+    from zcluster.jobs.info import FunctionInfo, JobInfo, QueueInfo, StepInfo, StoredScheduleInfo
     from zcluster.jobs.records import State
     from zcluster.services.overview import ServiceInfo
     from zcluster.streams.records import StreamInfo
@@ -82,6 +82,30 @@ def job_values(info: JobInfo) -> dict[str, str]:
     if info.state == "done":
         values["result"] = repr(info.result)
     return {label: value for label, value in values.items() if value}
+
+
+def step_duration_text(step: StepInfo) -> str:
+    if step.started_at is None or step.ended_at is None:
+        return "-"
+    return span_text(max(0.0, step.ended_at - step.started_at))
+
+
+def step_outcome_text(step: StepInfo) -> str:
+    if step.result is not None:
+        return repr(step.result)
+    return step.waiting_for or step.error
+
+
+def output_note(client: Client, shown: int, is_cut: bool) -> str:
+    """Say what may be missing from the lines of `Job.output` that are shown; "" if nothing is known to be."""
+    notes = []
+    if is_cut:
+        notes.append(f"These are only the last {shown:,} lines.")
+    if not shown:
+        notes.append("No output is kept: the job has printed nothing, or the log has been rotated since.")
+    if client.systems.store is not client.systems.tasks:
+        notes.append("A job's output lies on the host that ran it, and only this host's is shown.")
+    return " ".join(notes)
 
 
 def retention_text(stream: StreamInfo) -> str:

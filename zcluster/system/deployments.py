@@ -47,6 +47,7 @@ class ConsumerReport(msgspec.Struct, frozen=True, kw_only=True):
     last_error: str = ""
     problem: str = ""  # why it makes no progress, other than a blocking record
     warnings: tuple[str, ...] = ()  # about its commits since the deploy
+    pace: str = ""  # how long its recent batches took, and why they failed
 
     @property
     def name(self) -> str:

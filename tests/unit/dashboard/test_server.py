@@ -137,6 +137,16 @@ def test_read_only_server_refuses_every_action(server: Dashboard, cluster: FakeC
     assert (cluster.calls, state["read_only"], state["writing"], state["working"]) == ([], True, False, False)
 
 
+def test_server_without_faults_allows_only_job_controls(server: Dashboard, cluster: FakeCluster) -> None:
+    server.faults = False
+    for verb in (*ACTIONS, WRITE, WORK):
+        status, answer = ask(server, "/act", {"verb": verb, "selector": "n1"})
+        assert status == 403 and "--no-faults" in json.loads(answer)["error"]
+    assert cluster.calls == [] and not json.loads(ask(server, "/state")[1])["faults"]
+    status, answer = ask(server, "/act", {"verb": "retry_all", "selector": "state=failed&eror=misspelled"})
+    assert status == 409 and "select the jobs" in json.loads(answer)["error"]
+
+
 def test_state_and_actions_need_token_header(server: Dashboard, cluster: FakeCluster) -> None:
     kill = {"verb": "kill", "selector": "n1"}
     for token in ("", "wrong", "\xe9"):

@@ -11,6 +11,7 @@ const NETWORK = [
   ["isolate", "Isolate", whole], ["split", "Split off", whole], ["slow", "Slow", whole], ["flaky", "Flaky", whole],
 ];
 const REST = [["start_all", "Start all"], ["heal", "Heal the network"], ["write", "Send writes"], ["work", "Send tasks"]];
+const FAULT_VERBS = ["kill", "pause", "transfer", ...NETWORK.map(([verb]) => verb)];
 const controls = {chosen: ["leader"], verb: "kill"};
 
 const isChosen = name => controls.chosen.includes(name);
@@ -97,8 +98,8 @@ async function act(verb, label, about = selector(), tell = report) {
   tell(`${label} …`);
   try {
     const answer = await ask("act", {method: "POST", body: JSON.stringify({verb, selector: about})});
-    const {error} = await answer.json();
-    tell(error || `${label}: done.`, Boolean(error));
+    const {error, outcome} = await answer.json();
+    tell(error || outcome || `${label}: done.`, Boolean(error));
   } catch (error) {
     tell("The dashboard does not answer.", true);
   }
@@ -109,13 +110,21 @@ function report(text, wrong = false, place = $("outcome")) {
   place.className = wrong ? "error" : "";
 }
 
+/** Where a module is deployed, ask before a fault or a sample load. Repairs need no question. */
+function isConfirmed(verb) {
+  const modules = state.job_runners.map(runner => runner.module || runner.name);
+  const startsLoad = verb === "write" && !state.writing || verb === "work" && !state.working;
+  if (!modules.length || !FAULT_VERBS.includes(verb) && !startsLoad) return true;
+  return confirm(`This cluster runs ${[...new Set(modules)].join(", ")}. The following can disturb its work:\n\n${command(verb)}\n\nGo on?`);
+}
+
 function startControls() {
   for (const [place, buttons] of [["what", BUTTONS], ["network", NETWORK], ["rest", REST]]) {
     for (const [verb, label] of buttons) {
       const button = make("button", {type: "button", id: "do-" + verb, disabled: ""}, label);
       button.addEventListener("click", () => {
         show(verb);
-        act(verb, button.textContent);
+        if (isConfirmed(verb)) act(verb, button.textContent);
       });
       for (const event of ["mouseenter", "focus"]) button.addEventListener(event, () => show(verb));
       $(place).append(button);

@@ -1,14 +1,12 @@
 // Durable jobs: the counts of each queue and function, the next scheduled runs, and a search for jobs.
 
 const JOB_STATES = ["waiting", "running", "done", "failed", "cancelled"];
-const JOB_BUTTONS = {
-  waiting: [["cancel_job", "Cancel"]], running: [["interrupt_job", "Interrupt"]], done: [],
-  failed: [["retry_job", "Retry"], ["cancel_job", "Cancel"]], cancelled: [["retry_job", "Retry"]],
-};
 const LIST_MS = 1000, RELIST_MS = 5000, TYPING_MS = 250;
-const SEARCH_FIELDS = ["id", "function", "state", "queue"];
-// search: a text for each of SEARCH_FIELDS, empty for any. listed: the search and the counts that the list was loaded for.
-const jobs = {search: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map(), typing: 0};
+const TYPED_FIELDS = ["argument", "error", "id"], CHOSEN_FIELDS = ["function", "state", "queue"];
+const ANY_JOB = Object.fromEntries([...TYPED_FIELDS, ...CHOSEN_FIELDS].map(field => [field, ""]));
+// search: a text for each field, empty for any. listed: the search and the counts that the list was loaded for.
+// cursors: one for each page after the first, up to the one that is shown. page: the server's answer for that one.
+const jobs = {search: null, cursors: [], page: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map(), typing: 0};
 
 const query = fields => new URLSearchParams(fields).toString();
 const dateAndTime = seconds => `${new Date(1000 * seconds).toLocaleDateString("sv")} ${clock(1000 * seconds, 0)}`;
@@ -30,7 +28,7 @@ function drawJobs() {
   $("jobs-runners").textContent = runners.length ? runners.map(runner => `${runner.module || runner.name}: ${runner.state}`).join(" · ") : "No module is deployed";
   $("job-part").hidden = !queues.length;
   if (!queues.length) return;
-  jobs.search ??= {id: "", function: "", state: queues.some(queue => queue.counts.failed) ? "failed" : "", queue: ""};
+  jobs.search ??= {...ANY_JOB, state: queues.some(queue => queue.counts.failed) ? "failed" : ""};
   drawQueues(queues);
   drawJobFunctions(state.job_functions);
   drawSchedules(queues.flatMap(queue => queue.schedules));
@@ -71,7 +69,7 @@ function drawJobFunctions(functions) {
  */
 function drawCounts(table, field, rows, title) {
   const body = table.tBodies[0], names = JSON.stringify(rows.map(row => row.name)), others = 1 + JOB_STATES.length;
-  const searchOf = (name, jobState) => ({id: "", function: "", state: jobState, queue: "", [field]: name});
+  const searchOf = (name, jobState) => ({...ANY_JOB, state: jobState, [field]: name});
   if (body.dataset.names !== names) {
     body.dataset.names = names;
     body.replaceChildren(...rows.map(({name}) => stackedRow(table, make("th", {scope: "row"}, ...title(name)),
@@ -93,20 +91,29 @@ function drawCounts(table, field, rows, title) {
 function countButton(search) {
   const button = make("button", {type: "button", class: "small", "data-state": search.state});
   button.addEventListener("click", () => {
-    $("search-id").value = "";
     searchJobs(search);
     $("job-part").scrollIntoView({block: "nearest"});
   });
   return button;
 }
 
+/** The rows are rebuilt only when the schedules change, so that a button keeps its place and the focus. */
 function drawSchedules(schedules) {
   $("schedules").hidden = !schedules.length;
-  const rows = [...schedules].sort((a, b) => (a.next_at ?? Infinity) - (b.next_at ?? Infinity)).map(each => make("tr", {},
-    make("th", {scope: "row"}, ...functionName(each.function), each.name ? make("small", {}, ` as ${each.name}`) : ""),
-    make("td", {}, make("code", {}, each.schedule), make("small", {}, each.timezone ? ` ${each.timezone}` : "")),
-    each.held_by ? make("td", {class: "wrong"}, "held up") : make("td", {}, ...each.next_at === null ? ["–"] : [timeUntil(each.next_at), make("small", {}, ` ${dateAndTime(each.next_at)}`)])));
-  $("schedules").tBodies[0].replaceChildren(...rows);
+  const body = $("schedules").tBodies[0], key = JSON.stringify(schedules, ["function", "name", "schedule", "timezone"]);
+  if (body.dataset.key !== key) {
+    body.dataset.key = key;
+    body.replaceChildren(...schedules.map(each => make("tr", {},
+      make("th", {scope: "row"}, ...functionName(each.function), each.name ? make("small", {}, ` as ${each.name}`) : ""),
+      make("td", {}, make("code", {}, each.schedule), make("small", {}, each.timezone ? ` ${each.timezone}` : "")),
+      make("td"), make("td", {}, jobButton("run_schedule", "Run now", each.name || each.function, each.name || each.function)))));
+  }
+  schedules.forEach((each, i) => body.rows[i].cells[2].replaceChildren(...nextRun(each)));
+}
+
+function nextRun({held_by: heldBy, next_at: at}) {
+  if (heldBy) return [make("span", {class: "wrong"}, "held up")];
+  return at === null ? ["–"] : [timeUntil(at), make("small", {}, ` ${dateAndTime(at)}`)];
 }
 
 // -- the search -------------------------------------------------------------------------------------------------------
@@ -120,47 +127,65 @@ function drawChoices(field, names) {
   select.value = chosen;
 }
 
-function searchJobs(changes) {
-  jobs.search = {...jobs.search, ...changes};
-  jobs.nextLoad = 0;
+function searchJobs(changes, cursors = []) {
+  Object.assign(jobs, {search: {...jobs.search, ...changes}, cursors, page: null, listed: "", nextLoad: 0});
+  for (const field of TYPED_FIELDS) {
+    if (field in changes && typed(field) !== changes[field]) $(`search-${field}`).value = changes[field];
+  }
+  $("job-title").textContent = `${searchTitle(jobs.search)}: searching …`;
+  drawListButtons();
   reportJob("");
   drawJobs();
 }
 
-function startJobs() {
-  for (const field of SEARCH_FIELDS.slice(1)) {
-    $(`search-${field}`).addEventListener("change", event => searchJobs({[field]: event.target.value}));
-  }
-  $("search-id").addEventListener("input", () => {
-    clearTimeout(jobs.typing);
-    jobs.typing = setTimeout(() => {
-      const id = $("search-id").value.trim();
-      searchJobs(id && !jobs.search.id ? {id, function: "", state: "", queue: ""} : {id});  // no earlier choice hides the job
-    }, TYPING_MS);
-  });
+const typed = field => $(`search-${field}`).value.trim();
+
+function searchTyped() {
+  const texts = Object.fromEntries(TYPED_FIELDS.map(field => [field, typed(field)]));
+  searchJobs(texts.id && !jobs.search.id ? {...ANY_JOB, id: texts.id} : texts);  // no earlier choice hides the job
 }
 
-/** The number of jobs that match, from the counts; null if the counts cannot tell. */
-function matchCount(queues, search) {
-  const chosen = queues.filter(queue => !search.queue || queue.name === search.queue);
-  if (search.id) return null;
-  const counts = chosen.map(queue => search.function ? queue.functions[search.function] || {} : queue.counts);
-  return counts.flatMap(each => (search.state ? [search.state] : JOB_STATES).map(name => each[name] || 0)).reduce((a, b) => a + b, 0);
+function startJobs() {
+  for (const field of CHOSEN_FIELDS) {
+    $(`search-${field}`).addEventListener("change", event => searchJobs({[field]: event.target.value}));
+  }
+  for (const field of TYPED_FIELDS) {
+    $(`search-${field}`).addEventListener("input", () => {
+      clearTimeout(jobs.typing);
+      jobs.typing = setTimeout(searchTyped, TYPING_MS);
+    });
+  }
+  $("jobs-next").addEventListener("click", () => searchJobs({}, [...jobs.cursors, jobs.page.next]));
+  $("jobs-previous").addEventListener("click", () => searchJobs({}, jobs.cursors.slice(0, -1)));
+  $("retry-all").addEventListener("click", retryAll);
+  $("linked-close").addEventListener("click", closeLinkedJob);
+}
+
+async function retryAll() {
+  if (!confirm(`${searchTitle(jobs.search)}\n\nRetry all ${count(jobs.page.total)}?`)) return;
+  $("retry-all").disabled = true;
+  await changeJobs("retry_all", "Retrying", query(jobs.search));
+  $("retry-all").disabled = false;
+}
+
+async function changeJobs(verb, label, about) {
+  await act(verb, label, about, reportJob);
+  Object.assign(jobs, {listed: "", nextLoad: 0});
 }
 
 /** A search may scan a long queue, so the pause after it grows with the time that it took. */
 async function loadJobs(queues) {
   if (jobs.loading || performance.now() < jobs.nextLoad) return;
-  const search = jobs.search, total = matchCount(queues, search), began = performance.now();
+  const search = jobs.search, cursor = jobs.cursors.at(-1) || "", began = performance.now();
   const key = JSON.stringify([search, queues.map(queue => [queue.counts, queue.recent_failures])]);
   if (key === jobs.listed && began - jobs.listedAt < RELIST_MS) return;
   jobs.loading = true;
   $("job-list").classList.toggle("stale", jobs.nextLoad === 0);
   try {
-    const answer = await (await ask(`jobs?${query(search)}`)).json();
+    const answer = await (await ask(`jobs?${query({...search, cursor})}`)).json();
     if (search !== jobs.search) return;
     if (answer.problem) reportJob(answer.problem, true);
-    else drawJobList(search, answer, total);
+    else drawJobList(search, answer);
     Object.assign(jobs, {listed: key, listedAt: began, nextLoad: began + Math.max(LIST_MS, 10 * (performance.now() - began))});
   } catch (error) {
     reportJob("The dashboard does not answer.", true);
@@ -171,22 +196,41 @@ async function loadJobs(queues) {
 
 function searchTitle(search) {
   const subject = search.state ? `${search.state[0].toUpperCase()}${search.state.slice(1)} jobs` : "Jobs";
-  const parts = [search.function && `of ${search.function}`, search.queue && `in ${search.queue}`, search.id && `whose id begins with ${search.id}`];
+  const parts = [
+    search.function && `of ${search.function}`, search.queue && `in ${search.queue}`,
+    search.argument && `with the argument “${search.argument}”`, search.error && `with the error “${search.error}”`,
+    search.id && `whose id begins with ${search.id}`,
+  ];
   return [subject, ...parts.filter(Boolean)].join(" ");
 }
 
+function extentText(search, {jobs: listed, order, total}) {
+  if (!total) return search.argument ? ": none (hidden arguments are not searched)" : ": none";
+  if (jobs.cursors.length) return `: page ${jobs.cursors.length + 1}, ${listed.length} of ${count(total)}`;
+  return order ? `: the ${order} ${listed.length} of ${count(total)}` : "";
+}
+
+function drawListButtons() {
+  const {page, cursors, search} = jobs;
+  $("retry-all").hidden = state.read_only || !page?.total || !["failed", "cancelled"].includes(search.state);
+  $("retry-all").textContent = `Retry all ${count(page?.total || 0)}`;
+  $("job-pages").hidden = !cursors.length && !page?.next;
+  $("jobs-previous").disabled = !cursors.length;
+  $("jobs-next").disabled = !page?.next;
+}
+
 /** Rows are kept and never moved, so that an open traceback, a selection and the focus stay. */
-function drawJobList(search, {jobs: listed, order}, total) {
-  const all = total > listed.length ? ` of ${count(total)}` : "";
-  const extent = !listed.length ? ": none" : order && (all || total === null) ? `: the ${order} ${listed.length}${all}` : "";
-  $("job-title").textContent = searchTitle(search) + extent;
+function drawJobList(search, page) {
+  jobs.page = page;
+  $("job-title").textContent = searchTitle(search) + extentText(search, page);
+  drawListButtons();
   $("job-list").classList.remove("stale");
   if ($("job-list").dataset.search !== query(search)) {  // another search has another order
     $("job-list").dataset.search = query(search);
     $("job-list").replaceChildren();
     jobs.rows.clear();
   }
-  const keyed = new Map(listed.map(job => [JSON.stringify([job.queue, job.id, job.state, job.attempt, job.at]), job]));
+  const keyed = new Map(page.jobs.map(job => [`${job.queue}/${job.id}`, job]));
   for (const [key, row] of jobs.rows) {
     if (keyed.has(key)) continue;
     row.remove();
@@ -200,34 +244,7 @@ function drawJobList(search, {jobs: listed, order}, total) {
       else $("job-list").prepend(jobs.rows.get(key));
     }
     previous = jobs.rows.get(key);
-    previous.querySelector("summary span").textContent = job.note;
-  }
-}
-
-function jobRow(job) {
-  const body = make("div");
-  const details = make("details", {}, make("summary", {}, make("b", {}, job.function), " ", make("span"), " ",
-    make("small", {}, `${job.state} · ${job.label} · ${dateAndTime(job.at)}`)), body);
-  details.addEventListener("toggle", () => details.open && showJob(job, body));
-  const buttons = (state.read_only ? [] : JOB_BUTTONS[job.state]).map(([verb, label]) => {
-    const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${job.label}`}, label);
-    button.addEventListener("click", async () => {
-      await act(verb, `${label} ${job.label}`, `${job.queue}/${job.id}`, reportJob);
-      Object.assign(jobs, {listed: "", nextLoad: 0});
-    });
-    return button;
-  });
-  return make("div", {class: `job ${job.state}`}, details, ...buttons);
-}
-
-async function showJob({queue, id}, body) {
-  try {
-    const {problem, facts, traceback} = await (await ask(`job?${query({queue, id})}`)).json();
-    if (problem) return body.replaceChildren(problem);
-    const list = make("dl", {}, ...Object.entries(facts).flatMap(([label, value]) => [make("dt", {}, label), make("dd", {}, value)]));
-    return body.replaceChildren(list, traceback ? make("pre", {}, traceback) : "");
-  } catch (error) {
-    return body.replaceChildren("The dashboard does not answer.");
+    drawJobSummary(job, previous);
   }
 }
 

@@ -21,7 +21,7 @@ function drawHead() {
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
   $("fixes").replaceChildren(...fix.flatMap((each, i) => [problems.length > 1 ? "\nFix: " : i ? " or " : " Fix: ",
-    commandElement(each.text, each.verb && !state.read_only && (() => act(each.verb, each.text, each.selector)))]));
+    commandElement(each.text, each.verb && state.faults && (() => act(each.verb, each.text, each.selector)))]));
 }
 
 function drawChart(id, samples, field, unit) {
@@ -81,7 +81,7 @@ function useState(found) {
   state = found;
   document.body.classList.remove("lost");
   $("read-only").hidden = !state.read_only;
-  $("faults").hidden = state.read_only;
+  $("faults").hidden = !state.faults;
   if (openTab === null) followAddress();
   else draw();
   follow(state.events);
@@ -99,6 +99,7 @@ function loseState(error) {
 
 startTabs();
 startJobs();
+startBacklogs();
 startRing();
 startControls();
 startReplay();

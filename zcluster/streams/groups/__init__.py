@@ -12,6 +12,7 @@ own. See docs/consumer-groups.md.
     blame        whether an uncommitted batch is its records' fault
     letters      dead letters that wait in the store for room in the streams             steps
     admin        creating, repartitioning, seeking, describing and deleting a group      steps
+    lag          a group's lag and the reason for it, for a trend                        steps
     origins      which group each dead letter comes from                                 steps
     replay       giving a group its dead letters again                                   steps
     rest         the notices that wake an idle member

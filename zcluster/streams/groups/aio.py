@@ -7,15 +7,17 @@ import math
 import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run_async
+from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic
-from zcluster.streams.groups import admin
+from zcluster.streams.groups import admin, lag
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
@@ -150,6 +152,12 @@ class AsyncGroup(BaseGroup):
     async def lag(self) -> int:
         """See Group.lag."""
         return (await self.info()).lag
+
+    async def trend(self, seconds: float = DEFAULT_S) -> Trend:
+        """See Group.trend."""
+        client = self._stream.client
+        read = partial(lag.read, self._stream.backend, self._keys, client.systems.tasks.spec)
+        return await run_async(client.kv, measure(read, seconds))
 
     async def delete(self) -> bool:
         """See Group.delete."""

@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
@@ -14,9 +15,10 @@ from zcluster.client.kv.transaction import Transaction
 from zcluster.client.shield import reentered, shielded, shielded_with_undo
 from zcluster.coordination.arguments import checked_timeout
 from zcluster.coordination.steps import Steps, run
+from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic
-from zcluster.streams.groups import admin
+from zcluster.streams.groups import admin, lag
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
 from zcluster.streams.groups.member import Member
@@ -194,6 +196,12 @@ class Group(BaseGroup):
     def lag(self) -> int:
         """Return the number of records that the group has not committed."""
         return self.info().lag
+
+    def trend(self, seconds: float = DEFAULT_S) -> Trend:
+        """Watch the group's lag for `seconds`, and return whether it is catching up, and why it lags."""
+        client = self._stream.client
+        read = partial(lag.read, self._stream.backend, self._keys, client.systems.tasks.spec)
+        return run(client.kv, measure(read, seconds))
 
     def delete(self) -> bool:
         """Close this member, delete the group's offsets, and return whether the group existed.

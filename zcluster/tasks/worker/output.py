@@ -103,8 +103,9 @@ class OutputRelay:
             pipes.mode = p.OUTPUT_LOG if context is None else context.options.output
             pipes.client = writer.assignment.id.client
         for stream, lines in output:
-            with suppress(OSError):
-                os.write(stream, lines)
+            if pipes.mode != p.OUTPUT_CLIENT_LOG:
+                with suppress(OSError):
+                    os.write(stream, lines)
             if pipes.mode != p.OUTPUT_LOG:
                 if pipes.mode == p.OUTPUT_PREFIX:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))

@@ -16,6 +16,7 @@ from __future__ import annotations
 import atexit
 import ctypes
 import gc
+import io
 import os
 import select
 import signal
@@ -361,6 +362,12 @@ def flush_output() -> None:
         except (OSError, ValueError, AttributeError):
             pass  # the task has closed or replaced the stream
     _c_flush(_c_stdout)
+
+
+def standard_streams() -> set[io.TextIOWrapper]:
+    """Return the standard output and error of this runner, and the inherited ones, which log handlers may still use."""
+    streams = (sys.__stdout__, sys.__stderr__, *_replaced_streams)
+    return {stream for stream in streams if isinstance(stream, io.TextIOWrapper)}
 
 
 def _open_streams() -> None:

@@ -1,0 +1,101 @@
+// One job: its row with its buttons, which opens to show its arguments, steps, traceback and output.
+
+const JOB_BUTTONS = {
+  waiting: [["cancel_job", "Cancel"]], running: [["interrupt_job", "Interrupt"]], done: [],
+  failed: [["retry_job", "Retry"], ["cancel_job", "Cancel"]], cancelled: [["retry_job", "Retry"]],
+};
+const JOB_MS = 2000;
+
+/** A button that changes jobs, after which the list is loaded again. A read-only page has none. */
+function jobButton(verb, label, subject, about) {
+  if (state.read_only) return "";
+  const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${subject}`}, label);
+  button.addEventListener("click", () => changeJobs(verb, `${label} ${subject}`, about));
+  return button;
+}
+
+function jobRow(job) {
+  const row = make("div", {}, make("details", {}, make("summary"), make("div")), make("span", {class: "buttons"}));
+  row.firstChild.addEventListener("toggle", () => followJob(job, row));
+  drawJobSummary(job, row);
+  return row;
+}
+
+function drawJobSummary(job, row) {
+  const key = JSON.stringify([job.state, job.note, job.at, job.awaits_retry]);
+  if (row.dataset.key === key) return;  // a selection and the focus stay while nothing changes
+  row.dataset.key = key;
+  row.className = `job ${job.state}`;
+  row.querySelector("summary").replaceChildren(make("b", {}, job.function), make("bdi", {}, job.arguments), " ",
+    make("span", {}, job.note), " ", make("small", {}, `${job.state} · ${job.label} · ${dateAndTime(job.at)}`));
+  const actions = [...job.awaits_retry ? [["retry_job_now", "Retry now"]] : [], ...JOB_BUTTONS[job.state]];
+  row.lastChild.replaceChildren(...actions.map(([verb, label]) => jobButton(verb, label, job.label, `${job.queue}/${job.id}`)));
+}
+
+async function loadJob({queue, id}) {
+  try {
+    return await (await ask(`job?${query({queue, id})}`)).json();
+  } catch (error) {
+    return {problem: "The dashboard does not answer."};
+  }
+}
+
+/** Keep a row up to date for as long as it is open. */
+async function followJob(job, row) {
+  const details = row.firstChild;
+  if (row.isFollowed) return;
+  row.isFollowed = true;
+  let shown = "";
+  while (details.open && row.isConnected) {
+    const began = performance.now(), found = await loadJob(job), key = JSON.stringify(found);
+    if (!found.problem) drawJobSummary(found, row);
+    if (key !== shown) details.lastChild.replaceChildren(...found.problem ? [found.problem] : jobDetails(found));
+    shown = key;
+    await new Promise(resolve => setTimeout(resolve, Math.max(JOB_MS, 10 * (performance.now() - began))));
+  }
+  row.isFollowed = false;
+}
+
+function jobDetails({facts, parent, steps, steps_left_out: leftOut, traceback, output, output_note: note}) {
+  const entries = Object.entries(facts).filter(([label]) => label !== "steps");
+  const parts = [make("dl", {}, ...entries.flatMap(([label, value]) =>
+    [make("dt", {}, label), make("dd", {}, label === "parent" ? jobLink(parent) : value)]))];
+  if (steps.length) parts.push(make("h3", {}, "Steps"), stepTable(steps));
+  if (leftOut) parts.push(make("small", {}, `${count(leftOut)} more steps are left out; zcluster jobs show lists all.`));
+  if (traceback) parts.push(make("h3", {}, "Traceback"), make("pre", {}, traceback));
+  parts.push(make("h3", {}, "Output"));
+  const lines = output.flatMap(line => [make("small", {}, `${clock(1000 * line.at, 0)} attempt ${line.attempt}  `), `${line.text}\n`]);
+  if (lines.length) parts.push(make("pre", {class: "output"}, ...lines));
+  return [...parts, make("small", {}, note)];
+}
+
+function stepTable(steps) {
+  const titles = ["Step", "State", "Ended", "Took", "Outcome"].map(title => make("th", {scope: "col"}, title));
+  const table = make("table", {class: "stacks steps"}, make("thead", {}, make("tr", {}, ...titles)), make("tbody"));
+  table.tBodies[0].append(...steps.map(step => stackedRow(table,
+    make("th", {scope: "row"}, make("bdi", {}, step.name), " ", make("small", {}, step.kind), " ", step.child ? jobLink(step.child) : ""),
+    make("td", {class: step.state === "failed" ? "wrong" : ""}, step.state),
+    make("td", {}, step.ended_at ? dateAndTime(step.ended_at) : "-"), make("td", {}, step.took), make("td", {}, step.outcome))));
+  return table;
+}
+
+/** A link to a child or parent, which opens above the list, so that the search stays. */
+function jobLink(job) {
+  const link = make("button", {type: "button", class: "link"}, job.label);
+  link.addEventListener("click", async () => {
+    const found = await loadJob(job);
+    if (found.problem) return reportJob(found.problem, true);
+    const row = jobRow(found);
+    $("linked-job").hidden = false;
+    $("linked-row").replaceChildren(row);
+    row.firstChild.open = true;
+    $("linked-job").scrollIntoView();
+    row.querySelector("summary").focus();
+  });
+  return link;
+}
+
+function closeLinkedJob() {
+  $("linked-job").hidden = true;
+  $("linked-row").replaceChildren();
+}

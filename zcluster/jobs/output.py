@@ -1,0 +1,116 @@
+"""The lines that each job has printed: copying them to a log in the job's process, and finding them there again.
+
+Jobs share processes and may overlap in one, so only the writer knows the job of a line. The process therefore taps its
+own standard streams. Their output goes on unchanged, and each whole line of a job is also appended to one file:
+
+    logs/job-output.log     ["QUEUE/REF", TIME, ATTEMPT, "TEXT"]    JSON, one array on each line
+
+The supervisor rotates that file like any other log. Output never enters the store, so it cannot fill it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import Final, TextIO
+
+from zcluster.errors import StorageError
+from zcluster.jobs.info import OutputLine
+from zcluster.jobs.records import reference
+from zcluster.jobs.run import Run, current
+
+LOG: Final = "logs/job-output.log"
+UNFINISHED_CHARACTERS_MAX: Final = 64 << 10
+"""An unfinished line is written anyway at this length."""
+
+
+def _label(queue: str, job_id: str, created: int) -> str:
+    return f"{queue}/{reference(job_id, created)}"
+
+
+class Recorder:
+    """Copies the lines of this process's jobs to the log of the cluster in `directory`."""
+
+    def __init__(self, directory: str) -> None:
+        self._path = os.path.join(directory, LOG)
+
+    def tap(self, stream: TextIO) -> None:
+        """Record what is written to a text stream. The object stays the same, since log handlers hold on to it."""
+        vars(stream)["write"] = partial(self._write, stream.write)
+
+    def _write(self, write: Callable[[str], int], text: str) -> int:
+        written = write(text)
+        run = current.get(None)
+        if type(run) is not Run:  # a direct call has a subclass, and is not a job
+            return written
+        thread = threading.get_ident()
+        *lines, rest = (run._unfinished_lines.pop(thread, "") + text).split("\n")
+        if len(rest) >= UNFINISHED_CHARACTERS_MAX:
+            lines.append(rest)
+        elif rest:
+            run._unfinished_lines[thread] = rest
+        if lines:
+            self._append(run, lines)
+        return written
+
+    def finish_lines(self, run: Run) -> None:
+        """At the end of a run, record what it has written since its last newline."""
+        if run._unfinished_lines:
+            self._append(run, list(run._unfinished_lines.values()))
+            run._unfinished_lines.clear()
+
+    def _append(self, run: Run, lines: list[str]) -> None:
+        """Append lines in one write. The file is opened each time, because it may have been renamed."""
+        label = _label(run.queue, run.id, run._journal.record.created)
+        now = round(time.time(), 3)
+        entries = "".join(json.dumps([label, now, run.attempt, line]) + "\n" for line in lines)
+        with suppress(OSError):  # a full disk must not fail the job
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+            try:
+                os.write(descriptor, entries.encode())
+            finally:
+                os.close(descriptor)
+
+
+@cache
+def start_recording() -> Recorder | None:
+    """Tap the standard streams, once. Return None on Dask and Ray, whose processes are not ours."""
+    from zcluster.tasks.worker import runner
+
+    directory = os.environ.get("ZCLUSTER_DIRECTORY")
+    if not runner.inside or not directory:
+        return None
+    recorder = Recorder(directory)
+    for stream in runner.standard_streams():
+        recorder.tap(stream)
+    return recorder
+
+
+def read(directory: Path, queue: str, job_id: str, created: int, limit: int) -> list[OutputLine]:
+    """Return the last `limit` lines of a job that the cluster in `directory` still has.
+
+    Raises:
+        StorageError: The log exists, but cannot be read.
+    """
+    start = f"[{json.dumps(_label(queue, job_id, created))},".encode()
+    lines: deque[OutputLine] = deque(maxlen=limit)
+    for path in (directory / f"{LOG}.1", directory / LOG):
+        try:
+            with open(path, "rb") as file:
+                entries = [entry for entry in file if entry.startswith(start)]
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            raise StorageError(f"the output of jobs cannot be read from {path}: {error.strerror}") from None
+        for entry in entries:
+            with suppress(ValueError):  # a rotation or a full disk has cut the entry
+                _, at, attempt, text = json.loads(entry)
+                lines.append(OutputLine(at=at, attempt=attempt, text=text))
+    return list(lines)
