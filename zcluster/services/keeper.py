@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import threading
 import time
 from collections import deque
@@ -271,7 +272,7 @@ class Keeper(Part):
                 error = probe.exception()
                 if error is None:
                     self._take_reading(replica, probe.result(), now)
-                elif replica.reading is not None and replica.reading.is_leaving:
+                elif _was_evicted(replica, error, self._service.name):
                     self._end(replica, "its worker was stopped")
                 else:
                     self._on_failure(replica, *_explain(error, self._service.name))
@@ -304,7 +305,6 @@ class Keeper(Part):
             self._failures = 0
         if reading.is_leaving and replica.state == "ready":  # its successor starts while it finishes its calls
             replica.state = "draining"
-            self._restarts += 1
         replica.is_closed = replica.question in ("retire", "drain")
         limit_s = self._service.timeout_s
         if replica.question == "drain" and not reading.load:
@@ -439,6 +439,14 @@ class Keeper(Part):
         self._seen_reports = set(reports)
         self._wake.set()
         yield steps.Change(prefix, revision, stop=lambda: self._is_stopped, stop_check_s=IDLE_STEP_S)
+
+
+def _was_evicted(replica: _Replica, error: BaseException, service: str) -> bool:
+    """Return whether a replica has ended with a worker that was stopped. One that was starting could not say so."""
+    if replica.reading is not None and replica.reading.is_leaving:
+        return True
+    reason, _ = _explain(error, service)
+    return re.match(r"its worker \S+ was stopped", reason) is not None
 
 
 def _explain(error: BaseException, service: str) -> tuple[str, str]:

@@ -82,6 +82,7 @@ class Child:
         "exit_ms",
         "exit_text",
         "failure",
+        "is_exit_requested",
         "kill_at",
         "kind",
         "log_bytes",
@@ -105,11 +106,12 @@ class Child:
         self.process: Process | None = None
         self.started = 0  # monotonic ns
         self.log_bytes = 0  # the size of its log when it was started
-        self.restarts = 0
+        self.restarts = 0  # after crashes
         self.quick_deaths = 0
         self.restart_at: int | None = None  # monotonic ns
         self.kill_at: int | None = None  # monotonic ns; set while it has been asked to stop
         self.asked_to_die = False
+        self.is_exit_requested = False  # its exit is no crash. `kill` stands for a crash, and does not set this
         self.drained_at = 0  # monotonic ns; see `drain`
         self.paused_at: int | None = None  # monotonic ns
         self.exit_code: int | None = None  # negative: a signal; None: not known
@@ -364,7 +366,7 @@ class Fleet:
         if child.kind == "replica":
             self.memory.add(child.process.pid, now)
         child.restart_at = child.kill_at = None
-        child.asked_to_die = child.disk_full = False
+        child.asked_to_die = child.is_exit_requested = child.disk_full = False
         with suppress(OSError):  # a full disk: `mend_run_files` tries again
             run_files.write_run_file(self.spec.path, child.process.identity)
 
@@ -437,7 +439,10 @@ class Fleet:
             del self.children[child.name]
         if child.kind == "worker" and code == EXIT_DATA_REFUSED:
             self._renew_router(now)
-        if child.asked_to_die or asks_again(child.kind, code):
+        child.is_exit_requested |= asks_again(child.kind, code)
+        if child.is_exit_requested:
+            child.quick_deaths = 0  # or earlier crashes would make this restart look like one of a series
+        if child.asked_to_die or child.is_exit_requested:
             delay = 0
         elif child.report is not None and child.report.error:
             delay = IMPORT_AGAIN_MS
@@ -516,7 +521,8 @@ class Fleet:
         started = []
         for child in children:
             if child.process is None and self.wanted(child) and (child.restart_at or 0) <= now:
-                child.restarts += child.exit_ms is not None
+                if child.exit_ms is not None and not child.is_exit_requested:
+                    child.restarts += 1
                 try:
                     self.start(child, now, forker)
                 except FileNotFoundError:
@@ -553,7 +559,7 @@ class Fleet:
         continued, because it could not stop otherwise.
         """
         if child.process is not None:
-            child.asked_to_die = True
+            child.asked_to_die = child.is_exit_requested = True
             # In `stop_all`, the job runners have given their jobs the grace period before any worker is stopped.
             has_jobs = child.kind == JOBS or (child.kind == "worker" and not self.closing)
             child.kill_at = kill_at + int(self.extra_grace_s * SECOND) if kill_at is not None and has_jobs else kill_at

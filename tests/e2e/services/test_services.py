@@ -241,9 +241,12 @@ def test_a_killed_replica_fails_only_its_running_call(client: Client, retries: i
 
 
 def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client) -> None:
-    model, restarts = client.service("Model"), info(client, "Model").restarts
+    model = model_with_two_replicas(client)
+    until(lambda: len(info(client, "Model").pids) == 2)
+    before = info(client, "Model")
     assert model.run(signal.raise_signal, interrupt.SIGNAL).result(WAIT_S) is None
-    until(lambda: (found := info(client, "Model")).restarts > restarts and found.replicas == 2)
+    until(lambda: len(pids := info(client, "Model").pids) == 2 and pids != before.pids)
+    assert info(client, "Model").restarts == before.restarts
 
 
 def test_a_stopping_worker_gives_calls_and_generators_the_grace_period(client: Client) -> None:

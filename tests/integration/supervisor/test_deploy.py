@@ -121,6 +121,23 @@ def test_a_deploy_that_times_out_names_the_slow_service(supervisor: Supervisor) 
     assert supervisor.saved() == []
 
 
+def test_only_a_crash_counts_as_a_restart_and_towards_the_back_off(supervisor: Supervisor) -> None:
+    runner = supervisor.deploy(IMPORTED)
+
+    def counts_after_next_start() -> tuple[int, int]:
+        supervisor.collect(runner)
+        assert runner in supervisor.fleet.start_due(runner.restart_at or 0)
+        return runner.restarts, runner.quick_deaths
+
+    assert runner.process is not None
+    runner.process.signal(signal.SIGKILL)
+    assert counts_after_next_start() == (1, 1)
+    supervisor.fleet.ask_to_stop(runner, None)
+    assert counts_after_next_start() == (1, 0)
+    supervisor.fleet.kill(runner, signal.SIGKILL)
+    assert counts_after_next_start() == (2, 0)
+
+
 def test_a_successor_keeps_the_deployed_job_runner_and_retires_a_candidate(supervisor: Supervisor) -> None:
     deployed, candidate = supervisor.deploy(IMPORTED), supervisor.deploy(None)
     successor = Supervisor(supervisor.fleet.spec)
