@@ -92,7 +92,7 @@ LOCAL = _paths(
     actors.stacks actors.unseen
     apps.application apps.consumer_part apps.parts
     jobs.backlog jobs.calls jobs.info jobs.request jobs.workload jobs.transitions.Policy jobs.transitions.Version
-    jobs.transitions.Write jobs.adoption jobs.neighbours jobs.scout
+    jobs.transitions.Write jobs.adoption jobs.neighbours jobs.scout jobs.search apps.pace coordination.trend
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run
     services.batching.Result services.batching.batching_of services.overview services.release services.routing
     services.error_log services.figures services.scaling

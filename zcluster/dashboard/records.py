@@ -110,7 +110,7 @@ def show_job(directory: Path, queue: str, job_id: str) -> Json:
         steps = job.steps()
         output = _output(client, job)
     facts = {label: page_text(value) for label, value in overview.job_values(info).items()}
-    facts |= {f"attempt {one.attempt}": page_text(one.error) for one in info.attempts}
+    facts |= {f"attempt {one.attempt}": page_text(_headline(one.error)) for one in info.attempts}
     details = {
         "facts": facts,
         "traceback": escape_lines(info.traceback),
@@ -158,9 +158,9 @@ def _summary(info: JobInfo) -> Json:
     arguments = ""
     if info.args or info.kwargs:
         arguments = f"({shorten(overview.arguments_text(info), ARGUMENTS_CHARACTERS_MAX)})"
-    note = info.waiting_for or info.error
+    note = info.waiting_for or _headline(info.error)
     if info.awaits_retry and info.error:
-        note = f"{info.error}; {info.waiting_for}"
+        note = f"{_headline(info.error)}; {info.waiting_for}"
     return {
         "id": info.id,
         "queue": info.queue,
@@ -173,6 +173,11 @@ def _summary(info: JobInfo) -> Json:
         "awaits_retry": info.awaits_retry,
         "at": info.ended_at or info.started_at or info.enqueued_at,
     }
+
+
+def _headline(error: str) -> str:
+    """Return the first paragraph of an error. That of a workflow goes on with its child's whole traceback."""
+    return error.partition("\n\n")[0]
 
 
 def page_text(text: str) -> str:

@@ -49,11 +49,17 @@ async function followJob(job, row) {
   while (details.open && row.isConnected) {
     const began = performance.now(), found = await loadJob(job), key = JSON.stringify(found);
     if (!found.problem) drawJobSummary(found, row);
-    if (key !== shown) details.lastChild.replaceChildren(...found.problem ? [found.problem] : jobDetails(found));
+    if (key !== shown) drawJobDetails(found, details.lastChild);
     shown = key;
     await new Promise(resolve => setTimeout(resolve, Math.max(JOB_MS, 10 * (performance.now() - began))));
   }
   row.isFollowed = false;
+}
+
+function drawJobDetails(found, body) {
+  const scrolled = body.querySelector(".output")?.scrollTop ?? 0;
+  body.replaceChildren(...found.problem ? [found.problem] : jobDetails(found));
+  body.querySelector(".output")?.scrollTo(0, scrolled);
 }
 
 function jobDetails({facts, parent, steps, steps_left_out: leftOut, traceback, output, output_note: note}) {
