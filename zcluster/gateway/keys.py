@@ -53,6 +53,7 @@ class ListQuery(Input):
 class WatchQuery(Input):
     prefix: str = ""
     since: Natural | None = None
+    limit: Limit | None = None
 
 
 class Written(msgspec.Struct):
@@ -233,7 +234,8 @@ async def watch(exchange: Exchange) -> None:
             raise invalid("Last-Event-ID must be the id of an event of a watch")
         since = int(match[1])
         seen = int(match[2] or 0)
-    await send_events(exchange, _changes(exchange.client.kv, exchange.caller.readable, prefix, since, seen))
+    source = _changes(exchange.client.kv, exchange.caller.readable, prefix, since, seen, exchange.query.limit)
+    await send_events(exchange, source)
 
 
 class _ChangeEvents:
@@ -248,6 +250,7 @@ class _ChangeEvents:
         self._revision = since
         self._count = 0
         self._seen = seen
+        self.sent = 0
 
     def encode(self, change: Change, following: Change | None) -> bytes:
         """Return the event of a change, or nothing if the reader may not see it or has had it."""
@@ -261,6 +264,7 @@ class _ChangeEvents:
             self._count = self._seen = 0
         if is_repeat or not self._rights.allows(f"kv/{change.key}"):
             return b""
+        self.sent += 1
         data: dict[str, Any] = {"key": change.key, **value_fields(change.value), "revision": change.revision}
         return event(data, event_id=event_id)
 
@@ -271,7 +275,9 @@ class _ChangeEvents:
         return position(max(self._revision, received))
 
 
-async def _changes(kv: AsyncKV, rights: Rights, prefix: str, since: int | None, seen: int) -> AsyncGenerator[bytes]:
+async def _changes(
+    kv: AsyncKV, rights: Rights, prefix: str, since: int | None, seen: int, limit: int | None
+) -> AsyncGenerator[bytes]:
     if since is None:
         since = await kv.revision()
     events = _ChangeEvents(rights, since, seen)
@@ -290,6 +296,9 @@ async def _changes(kv: AsyncKV, rights: Rights, prefix: str, since: int | None, 
                 following = await _next(changes, 0)
                 chunk += events.encode(change, following)
                 change = following
+            if events.sent == limit:
+                yield bytes(chunk)
+                return
             if change is None and not chunk and monotonic() >= heartbeat_at:
                 chunk += events.position(changes.revision)
             if len(chunk) >= CHUNK_BYTES or (chunk and change is None):

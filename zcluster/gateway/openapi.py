@@ -11,10 +11,11 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.gateway import problems
-from zcluster.gateway.exchange import Route
+from zcluster.gateway.exchange import FORM, Route
 
 _PARAMETER: Final = re.compile(r"\{(\w+)(?::path)?\}")
 _REFERENCE: Final = "#/components/schemas/{name}"
+_FILE: Final = {"type": "string", "format": "binary"}
 
 
 def document(routes: Sequence[Route], root_path: str) -> dict[str, Any]:
@@ -75,6 +76,19 @@ def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
     return {"anyOf": choices}
 
 
+def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
+    """Adapt a schema in place to the generators of clients, without changing what it allows."""
+    if schema.get("type") == "array":  # openapi-python-client drops an operation that has an array without items
+        _for_generators(schema.setdefault("items", {}))
+    if schema.get("type") == "object":  # otherwise openapi-typescript allows no key in a dict
+        schema.setdefault("additionalProperties", True)
+    if "default" in schema:  # openapi-typescript requires a field that has a default
+        schema["description"] = f"By default {msgspec.json.encode(schema.pop('default')).decode()}."
+    for inner in (*schema.get("properties", {}).values(), *schema.get("anyOf", ())):
+        _for_generators(inner)
+    return schema
+
+
 def _problem(schemas: dict[str, Any]) -> dict[str, Any]:
     return {"description": "An error", "content": _content({problems.MEDIA_TYPE: problems.ProblemBody}, schemas)}
 
@@ -84,11 +98,13 @@ def _content(kinds: Mapping[str, Any], schemas: dict[str, Any]) -> dict[str, Any
     content = {}
     for media_type, kind in kinds.items():
         if kind is bytes:
-            content[media_type] = {"schema": {"type": "string", "format": "binary"}}
+            content[media_type] = {"schema": _FILE}
         elif kind is str:
-            content[media_type] = {}
+            content[media_type] = {"schema": {"type": "string"}}
+        elif media_type == FORM:
+            content[media_type] = {"schema": {"type": "object", "additionalProperties": _FILE}}
         else:
             (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE)
-            schemas.update(components)
+            schemas.update({name: _for_generators(component) for name, component in components.items()})
             content[media_type] = {"schema": schema}
     return content

@@ -19,12 +19,13 @@ from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response
 from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.values import Arguments, Input
-from zcluster.services.http_calls import CallFailed, describe, encode_result
+from zcluster.services.http_calls import JSON_BYTES_MAX, CallFailed, describe, encode_result
 from zcluster.shipping.payload import RemoteTraceback
 
 
 class CallQuery(Input):
     file: bool = False
+    collect: bool = False
 
 
 class Returned(msgspec.Struct):
@@ -52,6 +53,9 @@ async def call(exchange: Exchange) -> Response | None:
     if not isinstance(result, Items):
         return json_response(Returned(_encodable(result, name, method)))
     try:
+        if exchange.query.collect:
+            async with exchange.waiting():
+                return json_response(Returned(await _collect(result, name, method)))
         await send_events(exchange, _events(result, name, method))
     finally:
         result.close()
@@ -110,6 +114,21 @@ async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[b
         else:
             yield event(_encodable(item, name, method))
     yield event(None, name="end")
+
+
+async def _collect(items: Items[Any], name: str, method: str) -> msgspec.Raw:
+    """Return a generator's items as one list in JSON, for a client that cannot read events."""
+    encoded = bytearray()
+    while len(encoded) <= JSON_BYTES_MAX:
+        try:
+            item = await anext(items)
+        except StopAsyncIteration:
+            return msgspec.Raw(b"[%b]" % encoded.removesuffix(b","))
+        except (Exception, SystemExit, KeyboardInterrupt) as error:
+            raise _problem(error, name, method) from None
+        encoded += b"%b," % _encodable(item, name, method)
+    detail = f"the items of {name}.{method} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
+    raise Problem(400, "TooLarge", detail, "unknown")
 
 
 def _encodable(value: Any, name: str, method: str) -> msgspec.Raw:

@@ -7,7 +7,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from datetime import datetime
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -28,7 +28,6 @@ from zcluster.streams.handle import WAIT_S
 from zcluster.streams.records import NO_STREAM, Page, Record
 
 RECORDS: Final = "application/vnd.zcluster.records+json"
-RecordList = Annotated[list[NewRecord], Meta(min_length=1)]
 _OFFSET: Final = re.compile(r"-1|[0-9]{1,18}")
 
 
@@ -41,6 +40,16 @@ class ReadQuery(Input):
     start: Natural | Literal["end"] | None = None
     limit: Annotated[int, Meta(ge=1, le=10_000)] | None = None
     stream_id: Natural = NO_STREAM
+
+
+class RecordList(Input):
+    """Records to append atomically. The list may also be sent alone, without this object."""
+
+    records: Annotated[list[NewRecord], Meta(min_length=1)]
+
+
+_RECORDS_BODY: Final[Any] = RecordList | list[NewRecord]
+"""The document names only the object, because openapi-python-client cannot tell a list from a file."""
 
 
 class Appended(msgspec.Struct):
@@ -80,7 +89,9 @@ async def append_records(exchange: Exchange) -> Response:
     if exchange.media_type() == RECORDS:
         if query.key is not None:
             raise invalid("in a list, each record has its own `key`; leave out ?key=")
-        records = await exchange.read_json(list[NewRecord])
+        records = await exchange.read_json(_RECORDS_BODY)
+        if isinstance(records, RecordList):
+            records = records.records
         if not records:
             raise invalid("the list has no record")
         exchange.route_name += f" {RECORDS}"  # the same bytes are another request under this media type
