@@ -154,15 +154,20 @@ CLOCKS_APART_NS: Final = 5_000_000_000
 
 
 def recent(directory: Path | str) -> list[Event]:
-    """Return the events in the last TAIL_BYTES of the file, oldest first. Cheap enough to poll."""
+    """Return the events in the last TAIL_BYTES of the log, oldest first. Cheap enough to poll."""
+    tail = _read_end(Path(directory) / FILE, TAIL_BYTES)
+    rotated = _read_end(Path(directory) / f"{FILE}.1", TAIL_BYTES - len(tail))
+    return [event for line in rotated.splitlines() + tail.splitlines() if (event := parse(line)) is not None]
+
+
+def _read_end(path: Path, size_bytes: int) -> bytes:
     try:
-        descriptor = os.open(Path(directory) / FILE, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(descriptor, "rb") as file:
-            file.seek(max(0, os.fstat(descriptor).st_size - TAIL_BYTES))
-            tail = file.read(TAIL_BYTES)
+            file.seek(max(0, os.fstat(descriptor).st_size - size_bytes))
+            return file.read(size_bytes)
     except OSError:
-        return []
-    return [event for line in tail.splitlines() if (event := parse(line)) is not None]
+        return b""
 
 
 def is_of_this_boot(event: Event) -> bool:

@@ -12,7 +12,9 @@ import os
 import re
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -92,6 +94,7 @@ def print_lines(app: App, lines: Iterable[Line]) -> None:
 POLL_S: Final = 0.2
 CHUNK_BYTES: Final = 64 << 10
 LINE_BYTES_MAX: Final = 1 << 20
+MARK_BYTES: Final = 256
 _TIME = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?")
 
 
@@ -143,6 +146,61 @@ def _last_written(path: Path) -> bytes:
         return b""
 
 
+class _Position:
+    """A place in a file. The file stays open, so that its last lines can be read after a rename or a removal.
+
+    Attributes:
+        mark: the bytes before `offset`. They differ once the file has been emptied, even if it has grown again.
+    """
+
+    def __init__(self, path: Path, offset: int) -> None:
+        self.descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, self.descriptor)
+        self.offset = offset
+        self.mark = self.read_mark()
+
+    def read_mark(self) -> bytes:
+        size_bytes = min(MARK_BYTES, self.offset)
+        return os.pread(self.descriptor, size_bytes, self.offset - size_bytes)
+
+    def read_lines(self) -> bytes:
+        data = os.pread(self.descriptor, LINE_BYTES_MAX, self.offset)
+        if b"\n" in data or len(data) < LINE_BYTES_MAX:  # an overlong line is shown in pieces
+            data = data[: data.rfind(b"\n") + 1]
+        self.offset += len(data)
+        self.mark = (self.mark + data)[-MARK_BYTES:]
+        return data
+
+
+class _FollowedFile:
+    """Reads the new lines of one log, across its rotations."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._position: _Position | None = None
+        with suppress(OSError):
+            self._position = _Position(path, path.stat().st_size)
+
+    def read(self) -> bytes:
+        position = self._position
+        if position is not None and position.read_mark() != position.mark:
+            position = self._position = self._find_in_copy(position)
+        if position is not None:
+            is_current = os.path.exists(self._path) and os.path.samefile(self._path, position.descriptor)
+            data = position.read_lines()
+            if data or is_current:
+                return data
+        self._position = _Position(self._path, 0)
+        return self._position.read_lines()
+
+    def _find_in_copy(self, emptied: _Position) -> _Position | None:
+        with suppress(OSError):
+            copy = _Position(self._path.with_name(self._path.name + ".1"), emptied.offset)
+            if copy.mark == emptied.mark:
+                return copy
+        return None
+
+
 class Follower:
     """Follows the lines that are appended to files.
 
@@ -151,34 +209,14 @@ class Follower:
     """
 
     def __init__(self, files: Mapping[str, Path]) -> None:
-        self._files = dict(files)
-        self._positions: dict[str, tuple[int, int]] = {}  # process -> (inode, offset of the first byte not yet shown)
-        for process, path in self._files.items():
-            try:
-                found = path.stat()
-                self._positions[process] = (found.st_ino, found.st_size)
-            except OSError:
-                self._positions[process] = (0, 0)
+        self._files = {process: _FollowedFile(path) for process, path in files.items()}
 
     def poll(self) -> list[Line]:
         """Return the complete lines that were added since the last call."""
         added: list[Line] = []
-        for process, path in self._files.items():
-            try:
-                with open(path, "rb") as file:
-                    found = os.fstat(file.fileno())
-                    inode, offset = self._positions[process]
-                    if found.st_ino != inode or found.st_size < offset:
-                        offset = 0
-                    file.seek(offset)
-                    data = file.read(LINE_BYTES_MAX)
-                    complete = data.rfind(b"\n") + 1
-                    if not complete and len(data) == LINE_BYTES_MAX:  # an overlong line is shown in pieces
-                        complete = len(data)
-                    self._positions[process] = (found.st_ino, offset + complete)
-                    added += [Line(process, t.decode(errors="replace")) for t in data[:complete].splitlines()]
-            except OSError:
-                continue
+        for process, file in self._files.items():
+            with suppress(OSError):
+                added += [Line(process, text.decode(errors="replace")) for text in file.read().splitlines()]
         return added
 
     def lines(self, wait: Callable[[float], None] = pause) -> Iterator[list[Line]]:

@@ -12,6 +12,7 @@ from zcluster.api import Client
 from zcluster.config import gateway_url, load_spec
 from zcluster.errors import Error
 from zcluster.gateway import SERVER_PACKAGES, require_packages
+from zcluster.system import log_streams
 from zcluster.system.deployments import GATEWAY, Report, write_report
 from zcluster.system.entry import check_arguments, show_name
 from zcluster.transport.liveness import exit_with_owner
@@ -23,6 +24,7 @@ def main(arguments: list[str]) -> int:
     """Serve the cluster in the directory `arguments[0]`, and return the exit code."""
     check_arguments(arguments, "zcluster.gateway CLUSTER_DIRECTORY")
     show_name(GATEWAY)
+    log_streams.follow_renames(arguments[0], GATEWAY)
     exit_with_owner()
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     LOGGER.setLevel(logging.INFO)

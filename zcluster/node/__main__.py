@@ -34,6 +34,7 @@ from zcluster.node.server import Server
 from zcluster.platform import Wakeup
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
+from zcluster.system import log_streams
 from zcluster.system.entry import check_arguments, show_name
 from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
@@ -152,4 +153,5 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
 if __name__ == "__main__":
     check_arguments(sys.argv[1:], "zcluster.node CLUSTER_DIRECTORY NODE [--create]")
     show_name(sys.argv[2])
+    log_streams.follow_renames(sys.argv[1], sys.argv[2])
     sys.exit(main(sys.argv[1:]))

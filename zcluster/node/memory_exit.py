@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from zcluster.base.problems import OUT_OF_MEMORY
+from zcluster.system import log_streams
 
 EXIT_MEMORY: Final = 71
 PROBE_BYTES: Final = 16 << 20
@@ -65,6 +66,6 @@ class MemoryExit:
         try:
             with suppress(OSError):
                 os.write(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), self._text)
-            os.write(2, self._text)
+            log_streams.write(2, self._text)
         finally:
             os._exit(EXIT_MEMORY)

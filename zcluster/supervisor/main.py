@@ -45,7 +45,7 @@ from zcluster.release import keeping
 from zcluster.release.starting import share_with_children
 from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
-from zcluster.system import guests, run_files
+from zcluster.system import guests, log_streams, run_files
 from zcluster.system import process as system
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
 from zcluster.system.deployments import GATEWAY, JOBS, Deployment
@@ -689,8 +689,9 @@ class Logs:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.next_look = 0
-        # Open for good: when the directory is removed and another made in its place, nothing is written there.
-        self._events = os.open(directory / "events.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        # Kept open: when the directory is removed and another made in its place, nothing is written there.
+        self._events = os.open(directory / "events.jsonl", log_streams.APPEND, 0o600)
+        self._event_log = log_streams.OpenLog(directory / "events.jsonl", (self._events,))
         self._sizes: dict[str, int] = {}
 
     def note(self, event: str, process: str | None = None, pid: int | None = None, **facts: Any) -> None:
@@ -698,6 +699,7 @@ class Logs:
         about = {} if process is None else {"process": process, "pid": pid}
         owner = (process or "").partition(".")[0]
         node = owner if owner not in ("", "router", JOBS, GATEWAY) else None
+        self._event_log.reopen_if_moved()
         with suppress(OSError):
             os.write(self._events, encode(new_event(event, node, about | facts)))
 
@@ -757,6 +759,7 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
         supervisor = Supervisor(spec, owner=owner, commands=commands or DEFAULT_COMMANDS, lock=held)
         supervisor.begin(forker)
         show_name("supervisor")
+        log_streams.follow_renames(spec.path, "supervisor")
         try:
             supervisor.open_control()
             run_files.write_run_file(spec.path, system.identify_self("supervisor"))

@@ -3,6 +3,7 @@
     process      spawn, identify, signal, wait, collect: the operating system's side
     forking      start the first processes as forks of the supervisor
     run_files    what is written about processes: run files, locks, logs; removing it all; is there room on the disk
+    log_streams  keeps a process's output on its log when that file is renamed
     node_failures
                  why nodes have given up, as a client can tell from their files
     deployments  the job modules for which the supervisor keeps a job runner, and their file

@@ -75,6 +75,24 @@ def test_follow_whole_lines(logs: Path) -> None:
     assert follower.poll() == []
 
 
+@pytest.mark.parametrize("rotation", ["rename", "remove", "copy and truncate"])
+def test_follow_loses_no_line_at_a_rotation(logs: Path, rotation: str) -> None:
+    path = logs / "n1.log"
+    path.write_text("before\n")
+    follower = Follower({"n1": path})
+    with path.open("a") as file:
+        file.write("last of the old file\n")
+    if rotation == "rename":
+        path.rename(logs / "n1.log-20260131")
+    elif rotation == "remove":
+        path.unlink()
+    else:
+        (logs / "n1.log.1").write_bytes(path.read_bytes())
+    path.write_text("first of the new file\n")
+    lines = [line.text for _ in range(3) for line in follower.poll()]
+    assert lines == ["last of the old file", "first of the new file"]
+
+
 def test_follow_replaced_log(logs: Path) -> None:
     path = logs / "n1.log"
     path.write_text("a long line before\n")

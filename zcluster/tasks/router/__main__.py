@@ -8,6 +8,7 @@ if __name__ == "__main__":
 import sys
 
 from zcluster.actors.hosting.router import Actors
+from zcluster.system import log_streams
 from zcluster.system.entry import check_arguments, show_name
 from zcluster.tasks.router.loop import main
 
@@ -16,4 +17,5 @@ if __name__ == "__main__":
     gc.enable()
     check_arguments(sys.argv[1:], "zcluster.tasks.router CLUSTER_DIRECTORY")
     show_name("router")
+    log_streams.follow_renames(sys.argv[1], "router")
     sys.exit(main(sys.argv[1:], Actors))

@@ -27,6 +27,7 @@ import zmq
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
+from zcluster.system import log_streams
 from zcluster.system.entry import show_name
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import failed_run
@@ -447,6 +448,7 @@ def main(arguments: list[str], make_actors: MakeActors) -> int:
         with suppress(OSError):
             zygote_connection = zygote.fork_early(zygote.socket_path(spec, name))
     show_name(name)  # after the fork, so that the processes of users' code keep Python's name
+    log_streams.follow_renames(spec.path, name)
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     exit_with_owner()
@@ -470,5 +472,5 @@ def main(arguments: list[str], make_actors: MakeActors) -> int:
 def _exit_cannot_write(text: str) -> NoReturn:
     """Exit with a code of its own, because a full disk may have no room for the text or for a traceback."""
     with suppress(OSError):
-        os.write(2, f"{text}\n".encode())
+        log_streams.write(2, f"{text}\n".encode())
     os._exit(EXIT_CANNOT_WRITE)
