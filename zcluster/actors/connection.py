@@ -74,10 +74,12 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
     Attributes:
         submitted_at_ns: when the call was made and had its inputs, on the monotonic clock; 0 if that is not known.
         http: AS_JSON or AS_UPLOAD in a call of the gateway, and else empty; see `services.http_calls`.
+        trace: the carrier of the caller's span; see `zcluster.tracing`.
     """
 
     submitted_at_ns: int = 0
     http: str = ""
+    trace: bytes = b""
 
 
 class Request(Message, tag=1, omit_defaults=True):

@@ -26,7 +26,7 @@ Read in this order:
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `search`,
                   `bulk` (changing many jobs) and `controls` (pauses and stored schedules)
 
-In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `event_loop` and `stacks`
+In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `spans`, `event_loop` and `stacks`
 (where a job hung).
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing`, `difference` and

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster import platform
+from zcluster import platform, tracing
 from zcluster.base.types import SECOND
 from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
@@ -45,6 +45,7 @@ from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.run import Run, current
+from zcluster.jobs.spans import note_report, run_span
 from zcluster.jobs.transitions import FRESH_CLAIM, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
 from zcluster.platform.clock import monotonic_ns
@@ -197,6 +198,8 @@ class JobTask:
         self._recorder = output.start_recording()
         start_hooks, self._around = target.hooks or hooks.defined()
         hooks.start_process(start_hooks)
+        if runner.inside:
+            tracing.use_environment()
         # A job that leaves the directory must not take later ones along. Overlapping jobs cannot own the directory.
         self._directory = working_directory() if target.hooks is None and self._spec.overlap == 1 else ""
         if self._spec.timeout:
@@ -218,7 +221,10 @@ class JobTask:
             token = current.set(run)
             try:
                 with logs.error_scope(journal), connection_care(is_async=self.is_async):
-                    return self._attempt(journal, run, arguments)
+                    if (spans := tracing.active()) is None:
+                        return self._attempt(journal, run, arguments)
+                    with run_span(spans, journal) as span:
+                        return note_report(span, self._attempt(journal, run, arguments))
             finally:
                 current.reset(token)
                 self._finish_output(run)
@@ -264,21 +270,31 @@ class JobTask:
                 return unstartable(error), None
             if not isinstance(arguments, bytes):
                 return arguments, None
-            run, forks, began, task = Run(journal), liveness.forks, monotonic_ns(), asyncio.current_task()
+            run = Run(journal)
             current.set(run)
             with logs.error_scope(journal), connection_care(is_async=True):
-                try:
-                    with run._uncommitted.checking():
-                        result = await self._await(run, arguments)
-                except BaseException as error:
-                    if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-                        raise
-                    return self._raised(journal, error, forks), monotonic_ns() - began
-                finally:
-                    self._finish_output(run)
-                return self._returned(journal, result, forks), monotonic_ns() - began
+                if (spans := tracing.active()) is None:
+                    return await self._attempt_async(journal, run, arguments)
+                with run_span(spans, journal) as span:
+                    return note_report(span, await self._attempt_async(journal, run, arguments))
         finally:
             self._clear_mark(mark)
+
+    async def _attempt_async(self, journal: Journal, run: Run, arguments: bytes) -> Report:
+        """Like `_attempt`, on the running loop."""
+        import asyncio
+
+        forks, began, task = liveness.forks, monotonic_ns(), asyncio.current_task()
+        try:
+            with run._uncommitted.checking():
+                result = await self._await(run, arguments)
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                raise
+            return self._raised(journal, error, forks), monotonic_ns() - began
+        finally:
+            self._finish_output(run)
+        return self._returned(journal, result, forks), monotonic_ns() - began
 
     def _finish_output(self, run: Run) -> None:
         if self._recorder is not None:

@@ -120,6 +120,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         lacks_priority: its priority was neither chosen nor known, so its job runner fills it in.
         due_set: the time from which `due` was counted; 0 if `due` was given as a date.
         parameters: the positional parameters of the function that was enqueued, with spaces between; see `parameters`.
+        trace: the carrier of the span that created it; see `zcluster.tracing`.
     """
 
     format: int
@@ -164,6 +165,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lacks_priority: bool = False
     due_set: int = 0
     parameters: str = ""
+    trace: bytes = b""
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 import msgspec
 from msgspec.structs import replace
 
+from zcluster import tracing
 from zcluster.client.shield import shielded
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.jobs import options, records, shell_arguments
@@ -238,6 +239,8 @@ class Template:
             record = replace(record, due=time.time_ns() + chosen.delay, due_set=now)
         if parent is not None:
             record = replace(record, parent=parent)
+        if (spans := tracing.active()) is not None:
+            record = replace(record, trace=spans.create_job(tracing.JobName(self.queue, record.function, job_id)))
         others: tuple[tuple[str, bytes], ...] = ()
         if len(arguments) > INLINE_BYTES_MAX:
             check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)

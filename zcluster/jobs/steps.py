@@ -12,13 +12,14 @@ from __future__ import annotations
 import inspect
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster import tracing
 from zcluster.coordination import values as pickles
 from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
@@ -178,7 +179,9 @@ class StepCall(Call):
         """Surround the call of the function."""
         self.journal.flush_history()
         self.journal.fallbacks.warn_if_replaced(self.name)
-        with self.attempting(), watch_writes() as self._block:
+        spans = tracing.active()
+        span = nullcontext() if spans is None else spans.step(self.name, self.function)
+        with span, self.attempting(), watch_writes() as self._block:
             yield
 
     def store(self, result: object) -> None:

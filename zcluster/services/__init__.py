@@ -9,6 +9,7 @@ A replica is an actor. Calls go straight to it; the store only tells callers whi
 
     definition, batching    the decorators, and running a batch, whose result `splitting` reads
     surrounding             the hooks of `around` for a replica's methods
+    spans                   the spans of calls, in the caller and in the replica
     http_calls, results     a replica's conversion of the gateway's arguments, and of results to JSON
     handle, routing         the caller's side; `rebalancing` chooses the calls that move
     keeper, scaling         the deployment's side; `publishing` writes its records, and `release` ends old code

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
+from zcluster import tracing
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.connection import CallContext
 from zcluster.base.types import SECOND
@@ -13,6 +14,7 @@ from zcluster.jobs.options import Duration, checked_duration, checked_name
 from zcluster.services.backend import ServiceBackend
 from zcluster.services.definition import service_of
 from zcluster.services.routing import Route, process_routes
+from zcluster.services.spans import begin_in_span
 from zcluster.tasks.protocol import Options
 from zcluster.transport import liveness
 
@@ -48,7 +50,12 @@ class ServiceRef:
         call = route.routes.transport.new_call(method, args, kwargs)
         call.route, call.timeout_s, call.retries_max = route, self.timeout_s, self.retries
         call.context = context
-        return call.begin()
+        spans = tracing.active()
+        if spans is None:
+            return call.begin()
+        span = spans.call_service(self.name, method)
+        context.trace = span.carrier()
+        return begin_in_span(span, call.begin)
 
     def __reduce__(self) -> tuple[type[ServiceRef], tuple[Any, ...]]:
         return ServiceRef, (self.backend, self.name, self.timeout_s, self.retries)

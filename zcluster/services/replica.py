@@ -15,13 +15,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from zcluster import tracing
 from zcluster.actors import server
 from zcluster.actors.connection import PROTOCOL, Hello, Message, Recall, Reply, Request
 from zcluster.actors.cycles import Node, Wait, actor_key
@@ -46,6 +47,7 @@ from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
 from zcluster.services.http_calls import CallFailed, HttpCall, Parameters, sendable
+from zcluster.services.spans import ReplicaSpans
 from zcluster.services.surrounding import Methods
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
 NOTICE_S: Final = 1.0
 """How long an idle replica whose worker stops waits for a probe, so that its keeper does not count a failure."""
 POLL_S: Final = 0.01
+_NO_SPAN: Final = nullcontext()
 _HANDED_BACK: Final = Outcome(HANDED_BACK, b"", None)
 
 
@@ -80,6 +83,7 @@ class ReplicaServer(Server):
         self._accepted: dict[IncomingCall, int] = {}  # the time of arrival
         self._begun: dict[IncomingCall, tuple[int, int]] = {}  # the slot, or 0; and the time
         self._surrounded: Methods | None = None
+        self._spans: ReplicaSpans | None = None
         self._parameters: dict[str, Parameters] = {}
         self._http_calls: dict[IncomingCall, HttpCall] = {}
         self._batched: dict[str, BatchedMethod] = {}
@@ -300,6 +304,9 @@ class ReplicaServer(Server):
         super()._construct(construct)
         self._delay_interrupt()
         keep_sessions()
+        tracing.use_environment()
+        if (spans := tracing.active()) is not None:
+            self._spans = ReplicaSpans(spans, self._class_name)
         self._surrounded = Methods(self._instance, self._class_name)
         self._parameters = {name: Parameters(self._instance, name) for name in self._methods}
         self._batched = batched_methods(self._instance, self._methods, self._method)
@@ -340,7 +347,14 @@ class ReplicaServer(Server):
         except CallFailed as error:
             return self._raised(call, error)
 
+    def _finish(self, call: IncomingCall, outcome: Outcome) -> None:
+        if self._spans is not None:
+            self._spans.end(call)
+        super()._finish(call, outcome)
+
     def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
+        if self._spans is not None:
+            self._spans.fail(call, error)
         outcome = super()._raised(call, error)
         if not isinstance(error, interrupt.Interrupted):
             self._error_log.report(call.request.method, error)
@@ -449,6 +463,13 @@ class ReplicaServer(Server):
 
     # -- running batches ----------------------------------------------------------------------------------------------
     def _run_plain(self, call: IncomingCall) -> None:
+        if self._spans is None:
+            self._run_call_or_batch(call)
+            return
+        with self._spans.running(self._batches.get(call.request.method, [call])):
+            self._run_call_or_batch(call)
+
+    def _run_call_or_batch(self, call: IncomingCall) -> None:
         name = call.request.method
         if name not in self._batched:
             with connection_care(is_async=False, suspended=self._stepping):
@@ -464,7 +485,8 @@ class ReplicaServer(Server):
 
     async def _run_async(self, call: IncomingCall) -> None:
         name = call.request.method
-        with connection_care(is_async=True):
+        span = _NO_SPAN if self._spans is None else self._spans.running(self._batches.get(name, [call]))
+        with span, connection_care(is_async=True):
             if name in self._batched:
                 await self._batched[name].run_async(self._load_batch(name))
             else:

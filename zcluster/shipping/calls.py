@@ -17,8 +17,10 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from zcluster import tracing
 from zcluster.errors import Unpicklable
 from zcluster.platform.clock import monotonic_ns
+from zcluster.shipping import traced
 from zcluster.shipping.payload import (
     ALONE,
     ATOMS,
@@ -36,7 +38,7 @@ from zcluster.shipping.payload import (
 )
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, Buffers
+from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, TRACED, Buffers
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.transport import liveness
 
@@ -91,6 +93,15 @@ def run_call(
         chunk_failures: receives the failures of a chunk's calls, which the status does not show.
         reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
     """
+    if flags & TRACED and buffers and (spans := tracing.active()) is not None:
+        failures = [] if chunk_failures is None else chunk_failures
+        with spans.run_task(function, bytes(buffers[-1])) as span:
+            outcome = run_call(function, data, buffers, flags & ~TRACED, dump_by_value, files, failures, reload)
+            if outcome.status == RAISED:
+                traced.note_failure(span, outcome.data)
+            elif failures:
+                traced.note_failure(span, failures[0])
+        return outcome
     forks = liveness.forks
     try:
         arguments: Any = () if data == NO_ARGUMENTS else _load_arguments(data, buffers, files)

@@ -29,6 +29,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster import tracing
 from zcluster.platform.clock import monotonic
 from zcluster.release import keeping
 from zcluster.release.starting import installation_of
@@ -44,7 +45,7 @@ from zcluster.shipping.setup import environment, logs, own_modules, settings
 from zcluster.shipping.setup.applying import SetupApplier
 from zcluster.shipping.setup.environment import EnvironmentDescription
 from zcluster.tasks.forks import exit_fork
-from zcluster.tasks.protocol import UNPREPARED, Buffers, Context, Definition
+from zcluster.tasks.protocol import TRACED, UNPREPARED, Buffers, Context, Definition
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.transport import liveness
 
@@ -175,6 +176,10 @@ class Namespace:
             if self._initializer_failure:
                 self.finished = True
                 return Outcome(UNPREPARED, self._initializer_failure, None)
+            self.on_ready()
+        if flags & TRACED and tracing.active() is None:
+            self.on_prepare()
+            tracing.use_environment()
             self.on_ready()
         is_kept = function_key in self._functions
         reload = None if is_kept else partial(rebuild.load, self._definitions[function_key].data)

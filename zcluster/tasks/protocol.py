@@ -101,6 +101,7 @@ SHARED_FILES: Final = 128  # the client accepts the result in a file; see `share
 REPORT_DEATH: Final = 256  # if a process dies while it runs the task, report that as LOST and let the client decide
 AHEAD: Final = 512  # queue the task before the others of its priority, because it frees large inputs
 MUST_FINISH: Final = 1024  # a job with rerun=False: a worker that is removed waits for it, as for NO_RERUN
+TRACED: Final = 2048  # the last buffer is the carrier of a span; see `shipping.traced`
 
 STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
 """The end of the text of such a loss, if the task is not to blame."""

@@ -28,6 +28,7 @@ class Call(Protocol):
     payload: bytes
     buffers: Buffers
     flags: int
+    trace: bytes  # the carrier of the span in which it was submitted, if any
     sent: bool  # a router or a lent runner has the task, or had it
     on_reclaimed: Callable[[Any], None] | None  # called when the router has given the task back; see `Link.reclaim`
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import CancelledError
 from typing import Any, Final, Protocol, TypeVar
 
+from zcluster import tracing
 from zcluster.shipping import payload
 from zcluster.shipping.definitions import PreparedCall
 from zcluster.shipping.pickling.futures import Futures
@@ -41,6 +42,7 @@ class AsyncCall:
         self.payload = data
         self.buffers = buffers
         self.flags = flags
+        self.trace = tracing.current_carrier()
         self.inbox = inbox
         self.future: asyncio.Future[Any] = inbox.loop.create_future()
         self._outcome: tuple[int, bytes, Buffers] | BaseException | None = None

@@ -12,18 +12,21 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from zcluster import tracing
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.shield import interruptible, reentered, run_users_code, shielded
 from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping import payload
 from zcluster.shipping.definitions import PreparedCall
+from zcluster.shipping.traced import add_carrier
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
 from zcluster.tasks.protocol import RETURNED, Buffers, TaskId
+from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
 
@@ -50,6 +53,7 @@ class ClusterFuture(TaskFuture[T]):
         self.payload = data
         self.buffers = buffers
         self.flags = flags
+        self.trace = tracing.current_carrier()
         self.number = 0
         self.sent = False
         self.backend = self.arguments = None
@@ -335,7 +339,12 @@ def _run_here(link: Link, call: Call) -> None:
     from zcluster.tasks.worker import nested  # only tasks need it
 
     task_id = TaskId(link.id, call.number)
-    outcome = interruptible(nested.run, link.spec, task_id, call.prepared, call.payload, call.buffers, call.flags)
+    data, buffers, flags = call.payload, call.buffers, call.flags
+    if call.trace:
+        if isinstance(buffers, Lent):
+            data, buffers = b"", buffers.read()
+        data, buffers, flags = add_carrier(data, buffers, flags, call.trace)
+    outcome = interruptible(nested.run, link.spec, task_id, call.prepared, data, buffers, flags)
     with link.channel.lock:
         call.settle(*outcome)
         link.channel.kick(recheck=True)

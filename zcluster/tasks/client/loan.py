@@ -57,7 +57,8 @@ def is_loanable(call: Call) -> bool:
     """Return whether a call may run without the router's knowledge: it is small and needs no supervision."""
     options = call.prepared.context.wire.options
     supervised = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries or options.extra
-    return not supervised and call.buffers is None and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
+    has_buffers = call.buffers is not None or call.trace
+    return not supervised and not has_buffers and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
 
 
 class Loan:

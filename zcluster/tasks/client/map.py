@@ -16,6 +16,7 @@ from contextlib import nullcontext
 from itertools import chain, repeat
 from typing import Any, Final, cast
 
+from zcluster import tracing
 from zcluster.base.types import MS
 from zcluster.client.shield import interruptible, noting_handlers, run_users_code, shielded, witness
 from zcluster.errors import Error, Unpicklable
@@ -72,6 +73,7 @@ class Chunk:
     def __init__(self, owner: Map, items: list[Any], whole: Chunk | None = None) -> None:
         self.prepared = owner.prepared
         self.flags = CHUNK if owner.batched else 0
+        self.trace = owner.trace
         self.items = items  # until it is done
         self.count = len(items)
         self.owner = owner
@@ -200,6 +202,7 @@ class Map:
         buffersize = request.buffersize
         self.program = program
         self.compared = Compared()
+        self.trace = tracing.current_carrier()
         self.prepared = program.prepare(request.function, options)
         self.batched = not (options.timeout_ns or options.retries)
         self.single = self.batched and len(iterables) == 1

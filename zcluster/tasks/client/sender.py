@@ -20,6 +20,7 @@ from zcluster.client.log import LOGGER
 from zcluster.client.shield import run_users_code
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.definitions import Kind
+from zcluster.shipping.traced import add_carrier
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.loan import Loans, is_loanable
@@ -190,7 +191,11 @@ class Sender:
                 # No direct answer for a task with retries: only the router knows whether a failure is final.
                 added_flags = flag & ~p.DIRECT if prepared.context.wire.options.retries else flag
             call_buffers = call.buffers
-            if call_buffers is None:
+            if call.trace:
+                data, call_buffers, flags = add_carrier(call.payload, call_buffers, call.flags, call.trace)
+                tasks.append(p.Submission(call.number, function, context, data, flags | added_flags, len(call_buffers)))
+                buffers += call_buffers
+            elif call_buffers is None:
                 tasks.append(p.Submission(call.number, function, context, call.payload, call.flags | added_flags))
             else:
                 tasks.append(

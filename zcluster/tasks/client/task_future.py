@@ -270,3 +270,15 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
     def _state_word(self) -> str:
         """Return "pending", "running", "cancelled" or "finished"."""
         return "running" if self.running() else self._state.lower().split("_")[0]
+
+
+def peek_error(future: TaskFuture[Any]) -> BaseException | None:
+    """Return the error of a done future. This decodes no result, and the error does not count as retrieved."""
+    encoded = future._outcome
+    if encoded is None:
+        return future._exception
+    status, data, buffers = encoded
+    if status == RETURNED:
+        return None
+    _, error = payload.outcome(status, data, buffers)
+    return error

@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from zcluster import platform
+from zcluster import platform, tracing
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.setup import log_channel
 from zcluster.tasks import interrupt
@@ -430,10 +430,11 @@ def main(
 
 
 def _exit(code: int) -> NoReturn:
-    """Run the clean-up handlers that tasks have registered, flush their queues and their output, and exit."""
+    """Run the clean-up handlers that tasks have registered, flush their queues, output and spans, and exit."""
     from multiprocessing import util
 
     try:
+        tracing.start_flush()  # the handlers may use up this process's time
         atexit._run_exitfuncs()
         if startup.actor_id:
             gc.collect()  # runs the `__del__` of an actor that is part of a cycle
@@ -441,5 +442,6 @@ def _exit(code: int) -> NoReturn:
         flush_output()
         _c_flush(None)
         log_channel.flush()
+        tracing.flush()
     finally:
         os._exit(code)

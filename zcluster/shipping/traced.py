@@ -1,0 +1,27 @@
+"""Tasks that were submitted inside a span. Such a task has the flag TRACED, and the span's carrier as its last buffer.
+
+A runner of an earlier release ignores both, because unpickling takes only the buffers that it needs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from zcluster.shipping import payload
+from zcluster.tasks.protocol import TRACED, Buffers
+
+if TYPE_CHECKING:
+    from zcluster.tracing.spans import Span
+
+
+def add_carrier(data: bytes, buffers: Buffers, flags: int, carrier: bytes) -> tuple[bytes, list[bytes], int]:
+    """Return the payload, buffers and flags of a task with its carrier."""
+    if buffers is None:
+        return b"", [data, carrier], flags | TRACED
+    return data, [*buffers, carrier], flags | TRACED
+
+
+def note_failure(span: Span, failure: bytes) -> None:
+    """Mark a task's span with an exception from `payload.dump_exception`."""
+    _, traceback = payload.exception_texts(failure)
+    span.fail_with(payload.load_exception(failure), traceback)
