@@ -28,6 +28,8 @@ import zcluster
 @zcluster.service()
 class Divider:
     def invert(self, number):
+        if not number:
+            raise ValueError({MARKUP!r})
         return 1 / number
 
 @zcluster.consumer("orders", group="billing", attempts=1)
@@ -63,6 +65,7 @@ def test_status_and_metrics_show_a_service_and_a_blocked_consumer(cluster: zclus
     assert service["latency_p50_seconds"] > 0
     assert "consumer_blocked" in [problem["code"] for problem in status["problem_details"]]
     expected = {"zcluster_service_calls_total": 3, "zcluster_group_lag": 1, "zcluster_consumer_up": 0}
+    expected |= {"zcluster_method_errors_total": 1, "zcluster_method_wait_seconds_count": 3}
     until(lambda: expected.items() <= {one["name"]: one["value"] for one in samples(cluster)}.items())
 
 
@@ -76,6 +79,11 @@ def test_the_page_shows_them_and_an_error_stays_text(cluster: zcluster.LocalClus
             page.wait(lambda: MARKUP in page.text("#consumers"), "the blocking record's error")
             cells = "[...document.querySelectorAll('#services td')].slice(0, 3).map(cell => cell.textContent)"
             page.wait(lambda: page.ask(cells) == ["running", "1 of 1", "3"], "the service's row")
+            assert "Divider.invert" in page.text("#methods") and MARKUP in page.text("#methods summary")
+            page.ask("document.querySelector('#methods summary').click()")
+            page.ask("drawApps()")
+            assert page.ask("document.querySelector('#methods details').open")
+            assert "in invert" in page.text("#methods pre")
             assert (page.ask("document.images.length"), page.complaints()) == (0, [])
         finally:
             server.shutdown()

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, plural
+from zcluster.text.formatting import count_text, nanoseconds_text, plural
 
 if TYPE_CHECKING:
     from zcluster.admin.apps import AppInfo, ConsumerInfo
-    from zcluster.status.records import ServiceStatus
+    from zcluster.status.records import MethodStatus, ServiceStatus
 
 JOBS_SHOWN_MAX: Final = 20
 
@@ -58,6 +58,8 @@ def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
         service = details.get(name)
         if service:
             rows += [("service", _service_text(service)), ("  problem", service.problem)]
+            for method in service.methods:
+                rows += _method_rows(method)
         else:
             rows.append(("service", name))
     for consumer in deployed.consumers:
@@ -74,6 +76,29 @@ def _service_text(service: ServiceStatus) -> str:
     counts = {"error": service.errors, "restart": service.restarts}
     facts += [plural(count, noun) for noun, count in counts.items() if count]
     return f"{service.name}: {', '.join(facts)}"
+
+
+def _method_rows(method: MethodStatus) -> Iterator[tuple[str, str]]:
+    from zcluster.cli.jobs_controls import relative_text
+
+    facts = [plural(method.calls, "call")]
+    if method.errors:
+        facts.append(plural(method.errors, "error"))
+    if method.unserved:
+        facts.append(f"{method.unserved:,} unserved")
+    facts.append(f"last called {relative_text(method.last_call_ms / 1000)}")
+    yield "  method", f"{method.name}: {', '.join(facts)}"
+    recent = method.recent
+    times = {
+        "mean wait": recent.wait_mean_seconds,
+        "mean run": recent.run_mean_seconds,
+        "p50": recent.latency_p50_seconds,
+        "p99": recent.latency_p99_seconds,
+    }
+    known = [f"{name} {nanoseconds_text(round(seconds * 1e9))}" for name, seconds in times.items() if seconds]
+    yield "    recent", ", ".join([plural(recent.calls, "call"), *known])
+    if method.last_error is not None:
+        yield "    error", f"{relative_text(method.last_error.at_ms / 1000)}: {method.last_error.text}"
 
 
 def _consumer_text(consumer: ConsumerInfo) -> str:

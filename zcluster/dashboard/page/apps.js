@@ -1,6 +1,7 @@
-// Services and consumers: a row for each one, and below it the problem that it has.
+// Services and consumers: a row for each one, and below it the problem that it has. Methods have their own table.
 
 const appsShown = {};
+let methodBodies = new Map();  // by the method's full name
 const figure = number => number === null ? "–" : count(number);
 const latency = seconds => seconds === null ? "–" : duration(1000 * seconds);
 
@@ -9,9 +10,43 @@ function drawApps() {
     replicasText(service), figure(service.calls), latency(service.latency_p50_seconds),
     latency(service.latency_p99_seconds), figure(service.errors), figure(service.restarts),
   ]);
+  if (state.cluster) drawMethods();
   drawAppTable("consumers", state.consumers, consumer => consumer.function, consumer => [
     `${consumer.members} of ${consumer.members_expected}`, figure(consumer.lag), figure(consumer.errors), figure(consumer.restarts),
   ]);
+}
+
+/** Each method keeps its element, so that its open traceback outlasts new figures. */
+function drawMethods() {
+  const meanTime = ({recent}) => (recent.wait_mean_seconds ?? 0) + (recent.run_mean_seconds ?? 0);
+  const methods = state.services.flatMap(service => service.methods.map(method => ({...method, name: `${service.name}.${method.name}`})));
+  methods.sort((first, second) => meanTime(second) - meanTime(first));
+  $("methods").hidden = !methods.length;
+  const table = $("methods").querySelector("table");
+  methodBodies = new Map(methods.map(({name}) => [name, methodBodies.get(name) ?? make("tbody", {}, make("tr"))]));
+  for (const method of methods) drawMethod(table, methodBodies.get(method.name), method);
+  const bodies = [...methodBodies.values()];
+  const isInOrder = bodies.length === table.tBodies.length && bodies.every((body, i) => body === table.tBodies[i]);
+  if (!isInOrder) table.replaceChildren(table.tHead, ...bodies);
+}
+
+function drawMethod(table, body, method) {
+  const {recent, last_error: error} = method;
+  const times = [recent.wait_mean_seconds, recent.run_mean_seconds, recent.latency_p50_seconds, recent.latency_p99_seconds];
+  const texts = [...times.map(latency), ...[method.calls, method.errors, method.unserved].map(figure), new Date(method.last_call_ms).toLocaleString()];
+  const row = stackedRow(table, make("th", {scope: "row"}, make("bdi", {}, method.name)), ...texts.map(text => make("td", {}, text)));
+  if (!row.isEqualNode(body.rows[0])) body.rows[0].replaceWith(row);
+  if (!error) {
+    body.rows[1]?.remove();
+    return;
+  }
+  if (!body.rows[1]) {
+    body.append(make("tr", {class: "cause"}, make("td", {colspan: row.cells.length}, make("details", {}, make("summary"), make("pre")))));
+  }
+  const details = body.querySelector("details");
+  if (details.open) return;  // the error that is being read stays
+  details.firstChild.textContent = `Latest error, ${new Date(error.at_ms).toLocaleString()}: ${error.text}`;
+  details.lastChild.textContent = error.traceback || "No traceback is kept here. `zcluster logs` has those that the method has raised.";
 }
 
 function replicasText({replicas, replicas_min: least, replicas_max: most}) {

@@ -1,0 +1,61 @@
+"""A replica logs its errors at a bounded rate, and accounts for those that it leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.polling import until
+from zcluster.services import error_log
+from zcluster.services.error_log import KINDS_MAX, PER_KIND_MAX, ErrorLog
+
+
+@pytest.fixture
+def log(monkeypatch: pytest.MonkeyPatch) -> Iterator[ErrorLog]:
+    monkeypatch.setattr(error_log, "PERIOD_S", 3600)
+    made = ErrorLog("Shop")
+    yield made
+    made.end_period()
+
+
+def frequent(item: int) -> None:
+    raise KeyError(item)
+
+
+def rare(item: int) -> None:
+    raise KeyError(item)
+
+
+def wrapped_error(function: Callable[[int], None], item: int = 0) -> Exception:
+    with pytest.raises(KeyError) as raised:
+        function(item)
+    error = ValueError(item)
+    error.__cause__ = raised.value
+    return error
+
+
+def test_a_frequent_error_does_not_hide_a_rare_one(log: ErrorLog, caplog: pytest.LogCaptureFixture) -> None:
+    for item in range(PER_KIND_MAX + 500):
+        log.report("quote", wrapped_error(frequent, item))
+    log.report("quote", wrapped_error(rare))
+    assert (caplog.text.count("in frequent"), caplog.text.count("in rare")) == (PER_KIND_MAX, 1)
+    log.end_period()
+    assert "Shop.quote() raised ValueError 500 more times" in caplog.messages[-1]
+    log.report("quote", wrapped_error(frequent))
+    assert caplog.text.count("in frequent") == PER_KIND_MAX + 1
+
+
+def test_the_number_of_kinds_is_bounded(log: ErrorLog, caplog: pytest.LogCaptureFixture) -> None:
+    for number in range(2 * KINDS_MAX):
+        log.report(f"method{number}", KeyError())
+    assert len(caplog.records) == KINDS_MAX
+
+
+def test_the_count_comes_without_a_further_error(
+    log: ErrorLog, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(error_log, "PERIOD_S", 0)
+    monkeypatch.setattr(error_log, "PER_KIND_MAX", 0)
+    log.report("quote", KeyError())
+    until(lambda: "1 more time;" in caplog.text)
