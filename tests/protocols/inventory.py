@@ -104,6 +104,7 @@ LOCAL = _paths(
     shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
     shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
+    tasks.worker.spares
     """
 )
 """The places whose records and functions never leave their process."""

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ import msgspec
 from zcluster import config
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
+from zcluster.base.problems import ChangeStep
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs.definition import locate_module
 from zcluster.platform.clock import monotonic
@@ -47,6 +48,7 @@ def deploy(
     directory: Path | None = None,
     paths: Sequence[Path] = (),
     python: Path | None = None,
+    on_warning: Callable[[str], object] = lambda warning: None,
 ) -> dict[str, Any]:
     """Have the supervisor keep a job runner alive for a module, in place of the one that the module has.
 
@@ -63,6 +65,7 @@ def deploy(
         directory: the module's working directory, from which it is imported; by default the current one.
         paths: further entries of the import path. Those of PYTHONPATH follow them.
         python: the executable that runs the module; by default this one.
+        on_warning: gets each of the `warnings` as soon as it is known.
 
     Returns:
         The new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it replaces),
@@ -97,8 +100,28 @@ def deploy(
     _require_current_release(cluster)
     if expand_env:
         cluster.control.take_over_from_older_release("expands_env")
-    runner = cluster.control.call("deploy", deployment=request, timeout_s=timeout)
+    runner = _request_deploy(cluster, request, timeout, on_warning)
     return runner | {"serving": _wait_for_handover(cluster, runner, runner["retiring"])}
+
+
+def _request_deploy(
+    cluster: Cluster, request: object, timeout_s: float, on_warning: Callable[[str], object]
+) -> dict[str, Any]:
+    """Wait for the supervisor's answer, and pass each warning on once. An older supervisor sends them only then."""
+    passed_on: set[str] = set()
+
+    def pass_on(warnings: Iterable[str]) -> None:
+        for warning in warnings:
+            if warning not in passed_on:
+                passed_on.add(warning)
+                on_warning(warning)
+
+    def on_progress(steps: Iterable[ChangeStep]) -> None:
+        pass_on(str(step.facts["reason"]) for step in steps)
+
+    runner = cluster.control.call("deploy", deployment=request, timeout_s=timeout_s, progress=on_progress)
+    pass_on(runner["warnings"])
+    return runner
 
 
 def deployment_of(cluster: Cluster, source: str) -> Deployment | None:

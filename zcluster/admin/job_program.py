@@ -8,6 +8,9 @@ of its parent's threads (`fork_safety`), and shares its connections and the posi
 the module itself. In portable mode they always do, in a new interpreter. They get the code of the application's own
 modules from this process, so later edits on disk have no effect in either case.
 
+Those imports overlap, so a start takes the time of two. After a crash they also overlap with the first; see
+`known_import`. A process that must import before it can be requested is a spare (`tasks.worker.spares`).
+
 A second import is impossible if the import listens on a port. Then the processes are forks, with a warning.
 """
 
@@ -15,19 +18,22 @@ from __future__ import annotations
 
 import io
 import logging
+import multiprocessing
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from types import ModuleType
 from typing import Final, NamedTuple
 
 from zcluster import platform
 from zcluster.admin import shared_descriptors
+from zcluster.admin.known_import import KnownImport, change_times
 from zcluster.admin.shared_descriptors import LISTENER
+from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
-from zcluster.errors import InvalidInput
+from zcluster.errors import Conflict, InvalidInput
 from zcluster.jobs import definition
 from zcluster.jobs.definition import Function
 from zcluster.jobs.launch import Fork
@@ -35,20 +41,43 @@ from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import require_workers
 from zcluster.release.keeping import keep
+from zcluster.services.definition import Service
 from zcluster.shipping.setup import own_modules
 from zcluster.system import deployments
 from zcluster.tasks.worker import fork_safety
+from zcluster.tasks.worker.spares import Order, Purpose
 from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
 
+_early_import: ModuleType | Exception | None = None
+"""In a spare, the outcome of its import."""
+
 
 class JobProgram(NamedTuple):
-    """An imported module whose jobs can start. The caller closes `fork`."""
+    """An imported module whose jobs can start. The caller closes `fork`. `known` is for a successor."""
 
     contents: Contents
     fork: Fork
     warnings: list[str]
+    known: KnownImport | None
+
+
+class Start(NamedTuple):
+    """The circumstances in which a module is loaded.
+
+    Attributes:
+        is_deploy: the caller will `prepare` the services and consumers.
+        known: the predecessor's import.
+        on_warnings: gets the warnings right after the import, since all that follows may be slow.
+    """
+
+    is_deploy: bool = True
+    known: KnownImport | None = None
+    on_warnings: Callable[[list[str]], object] = lambda warnings: None
+
+
+DEPLOY: Final = Start()
 
 
 class _SecondImport(NamedTuple):
@@ -67,14 +96,34 @@ class _SecondImport(NamedTuple):
 
     def functions(self) -> Mapping[str, Function]:
         """Import the module in a new process, from the code of the first import, and return its job functions."""
+        if isinstance(_early_import, Exception):
+            raise _early_import
+        return Contents(_early_import or self._import()).functions
+
+    def import_early(self) -> None:
+        """Import the module in a spare. `functions` raises an error later, when the process can report it."""
+        global _early_import
+        try:
+            _early_import = self._import()
+        except Exception as error:
+            _early_import = error
+
+    def _import(self) -> ModuleType:
         sys.path[:] = self.path
         sys.argv[:] = self.arguments
         own_modules.Importer(on_import=lambda name: None).use(self.code, changed_files=[])
-        return Contents(_import(self.source, self.logs)).functions
+        return _import(self.source, self.logs)
 
 
 def load(
-    spec: ClusterSpec, source: str, workers: Mapping[str, int], max_jobs: int, grace_s: float = 0, *, logs: bool = True
+    spec: ClusterSpec,
+    source: str,
+    workers: Mapping[str, int],
+    max_jobs: int,
+    grace_s: float = 0,
+    *,
+    logs: bool = True,
+    start: Start = DEPLOY,
 ) -> JobProgram:
     """Import a module, looking in the working directory first, and check that its jobs can start.
 
@@ -88,7 +137,6 @@ def load(
         WrongType: A value has the wrong type.
         Conflict: Two declarations have one name, the cluster has no workers for the jobs, or the router refuses the
             program.
-            program.
         Timeout: The router does not answer.
     """
     keep()
@@ -97,9 +145,13 @@ def load(
         fork = Fork(None, workers, max_jobs, grace_s)
         on_error.callback(fork.close)
         second_import = _SecondImport(source, logs, list(sys.path), list(sys.argv), code={})
+        if start.known is not None:
+            fork.order_spares(Order(second_import.import_early, start.known.processes))
         earlier_descriptors = shared_descriptors.open_descriptors()
         earlier_threads = fork_safety.thread_ids()
         module = _import(source, logs)
+        if start.known is not None and not start.known.is_current():  # the spares may have other code
+            raise Conflict(f"the files of {source} have changed during its import, so it must start again")
         contents = Contents(module)
         contents.require_complete()
         if contents.code is not None:
@@ -112,20 +164,61 @@ def load(
         others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
         warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
         warnings += _fork_warnings(module.__name__, unshareable)
+        start.on_warnings(warnings)
+        known = None
         if LISTENER in unshareable or (platform.CAN_RUN_USER_CODE_IN_FORKS and not unshareable):
             fork.close()
             fork = Fork(contents.functions, workers, max_jobs, grace_s)
             on_error.callback(fork.close)
+            _try_process(spec, fork, contents)
         else:
-            code = {name: own.source for name, own in own_modules.current().items()}
-            fork.load_in_each_process(second_import._replace(code=code).functions)
-        try:
-            fork.check_start(spec)
-        except NotReady as error:
-            subject = "processes" if contents.code is None else "jobs"
-            raise InvalidInput(f"the {subject} of {module.__name__} cannot start: {error}") from error
+            known = _import_in_each_process(spec, fork, contents, second_import, start)
+        fork.check_router(spec)
         on_error.pop_all()
-    return JobProgram(contents, fork, warnings)
+    return JobProgram(contents, fork, warnings, known)
+
+
+def _import_in_each_process(
+    spec: ClusterSpec, fork: Fork, contents: Contents, second_import: _SecondImport, start: Start
+) -> KnownImport | None:
+    """Have the processes import the module, at the same time. Return None if they cannot be spares."""
+    modules = own_modules.current()
+    second_import = second_import._replace(code={name: own.source for name, own in modules.items()})
+    fork.load_in_each_process(second_import.functions)
+    # The processes of services and consumers report their own failures. Only jobs must wait for a proof.
+    has_jobs = contents.code is not None
+    needs_trial = has_jobs and not (start.is_deploy and contents.declarations)
+    known = None
+    # In portable mode a process begins with an exec. And a runner's start disowns the children of `multiprocessing`.
+    if platform.CAN_RUN_USER_CODE_IN_FORKS and not multiprocessing.active_children():
+        files = [str(module.__file__) for module in (contents.module, *own_modules.loaded().values())]
+        known = KnownImport(_first_processes(contents), change_times(files))
+        if needs_trial and contents.declarations and start.known is None:
+            fork.order_spares(Order(second_import.import_early, known.processes))
+    if needs_trial:
+        _try_process(spec, fork, contents)
+    return known
+
+
+def _first_processes(contents: Contents) -> tuple[Purpose, ...]:
+    """Return the processes that a start other than a deploy needs at once: the jobs' trial, replicas and members."""
+    processes: list[Purpose] = []
+    if contents.code is not None:
+        processes.append("own")
+    for declaration in contents.declarations.values():
+        if isinstance(declaration, Service):
+            processes.extend("actor" for _ in range(declaration.scaling.fewest))
+        elif isinstance(declaration, Consumer):
+            processes.extend("own" for _ in range(declaration.members))
+    return tuple(processes)
+
+
+def _try_process(spec: ClusterSpec, fork: Fork, contents: Contents) -> None:
+    try:
+        fork.check_start(spec)
+    except NotReady as error:
+        subject = "processes" if contents.code is None else "jobs"
+        raise InvalidInput(f"the {subject} of {contents.module.__name__} cannot start: {error}") from error
 
 
 def log_to_stderr() -> None:
@@ -159,7 +252,7 @@ def _fork_warnings(module: str, unshareable: list[str]) -> list[str]:
         return []
     warning = (
         f"Each process imports {module} again, because forks cannot share {names}. "
-        "After a deploy, jobs wait for that import. "
+        "So a deploy takes the time of two imports, and jobs then wait for a third. "
         "To avoid that, set such things up in on_start or in a service's constructor"
     )
     return [warning]

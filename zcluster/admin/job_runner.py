@@ -30,8 +30,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
+from zcluster.admin import known_import
 from zcluster.admin.job_environment import JobEnvironment
-from zcluster.admin.job_program import load, log_to_stderr
+from zcluster.admin.job_program import Start, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
 from zcluster.config import load_spec, place_of
@@ -206,28 +207,44 @@ def main(arguments: list[str]) -> int:
     started = Report(
         python=sys.executable, python_file=place_of(sys.executable), task_protocol=PROTOCOL, expands_env=True
     )
+    is_deploy = not deployment.deployed_ms
     warnings: list[str] = []
+
+    def report_progress(names: tuple[str, ...]) -> None:
+        deployments.write_report(directory, name, Report(preparing=names, warnings=tuple(warnings)))
+
+    def report_warnings(of_module: list[str]) -> None:
+        warnings.extend(of_module)
+        if is_deploy and warnings:
+            report_progress(("first process with its on_start",))
+
     with ExitStack() as opened:
         try:
             warnings = _enter(deployment)
             marks.hold(directory)
-            contents, fork, of_module = load(
-                load_spec(directory), deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s
+            known = None if is_deploy else known_import.take(directory, deployment)
+            start = Start(is_deploy, known, report_warnings)
+            contents, fork, _, known = load(
+                load_spec(directory),
+                deployment.module,
+                deployment.workers,
+                deployment.max_jobs,
+                deployment.grace_s,
+                start=start,
             )
-            warnings += of_module
-            fork.has_log = True
             opened.callback(fork.close)
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
-            if not deployment.deployed_ms:
-                application.prepare(lambda names: deployments.write_report(directory, name, Report(preparing=names)))
+            if is_deploy:
+                application.prepare(report_progress)
         except Exception as error:
             _report_failure(directory, name, error, warnings)
             return 1
         reporter = _Reporter(
             directory, name, replace(started, **asdict(application.declared()), warnings=tuple(warnings))
         )
-        if not deployment.deployed_ms:
+        if is_deploy:
             _wait_until_deployed(directory, deployment.number)
+        known_import.save(directory, deployment, known)
         LOGGER.info("%s runs %s from %s", name, contents.module.__name__, deployment.directory)
         for warning in warnings:
             LOGGER.warning("%s", escape_lines(warning))

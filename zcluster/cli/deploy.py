@@ -197,6 +197,7 @@ def deploy(
         directory=directory,
         paths=paths,
         python=python,
+        on_warning=lambda warning: app.say(escape(warning)),
     )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
     _announce(app, runner | {"expand_env": expand_env}, previous)
@@ -208,7 +209,7 @@ def _check_expansion(env_file: Path | None, expand_env: bool) -> None:
 
 
 def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) -> None:
-    """Print what was deployed, how it differs from the module's previous deployment, and any warnings."""
+    """Print what was deployed, and how it differs from the module's previous deployment."""
     import msgspec
 
     from zcluster.system.deployments import Declared
@@ -232,8 +233,6 @@ def _announce(app: App, runner: Mapping[str, Any], previous: Deployment | None) 
     settings = _settings_text(runner)
     if settings:
         app.say(escape(f"Settings: {settings}"))
-    for warning in runner["warnings"]:
-        app.say(escape(warning))
     if is_temporary(runner["python"] or ""):
         app.say(f"warning: uv deletes the module's Python when `uv run` ends; deploy again from {LASTING}")
     if not runner["serving"]:
@@ -314,7 +313,7 @@ def _run_in_foreground(
                     app.say(escape(warning))
             choose_cluster(os.environ, app, cluster)
             reserved = {queue: count for queue, count in workers.items() if count}
-            contents, fork, warnings = job_program.load(
+            contents, fork, warnings, _ = job_program.load(
                 cluster.spec, module, reserved, max_jobs or 0, logs=not app.quiet
             )
             opened.callback(fork.close)

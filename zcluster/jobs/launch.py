@@ -31,6 +31,7 @@ from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, O
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.tasks.client.backend import TaskFuture
+    from zcluster.tasks.worker.spares import Order
 
 Claims = Sequence[tuple[str, bytes]]
 """The ids of jobs with their claimed records."""
@@ -80,6 +81,10 @@ class Fork:
         """
         self.program.preparation = partial(_use_loader, load)
 
+    def order_spares(self, order: Order) -> None:
+        """Start processes that prepare themselves before they are needed. Call it at most once."""
+        self._server.order_spares(order)
+
     def check_alive(self) -> None:
         """Check that the copy of this program is still running.
 
@@ -90,12 +95,10 @@ class Fork:
             raise Error("the process from which the jobs' processes are forked has died; start the job runner again")
 
     def check_start(self, spec: ClusterSpec) -> None:
-        """Check that jobs can start: set up a process as for a job, end it, and connect to the router.
+        """Check that jobs can start: set up a process as for a job, and end it.
 
         Raises:
             NotReady: The set-up of the process has failed.
-            Conflict: The router refuses this program.
-            Timeout: The router does not answer.
         """
         processes = OwnProcesses(spec, self.program, Plan(host.check_start, {}, lambda: 1))
         try:
@@ -103,6 +106,14 @@ class Fork:
         finally:
             processes.close()
             processes.wait_closed()
+
+    def check_router(self, spec: ClusterSpec) -> None:
+        """Check that the router accepts this program.
+
+        Raises:
+            Conflict: The router refuses it.
+            Timeout: The router does not answer.
+        """
         backend = ClusterTaskBackend(spec, self.program)
         try:
             link = backend.open()

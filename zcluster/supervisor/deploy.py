@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster import config
+from zcluster.base.problems import ChangeStep
 from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.errors import Conflict, Error, InvalidInput, Timeout
 from zcluster.supervisor.children import Child, Fleet, Note
@@ -135,13 +136,16 @@ class Deployer:
             raise InvalidInput(f"the job runner ended while importing {module} ({child.exit_text}). {see}")
         if report is not None and candidate.deployment.expand_env and not report.expands_env:
             raise Conflict(f"the zcluster of {candidate.deployment.python} is too old for --expand-env. {see}")
-        if not self._requests.progress(candidate.client, []):
+        progress = deployments.read_progress(self._fleet.spec.path, child.name)
+        warnings = [ChangeStep("reported", facts={"reason": warning}) for warning in progress.warnings]
+        if not self._requests.progress(candidate.client, warnings):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
             slow = f"importing {module} and running its on_start"
-            if parts := deployments.read_preparing(self._fleet.spec.path, child.name):
-                slow = f"importing {module} and starting the {' and the '.join(parts)}"
-            raise Timeout(f"{slow} took more than {candidate.timeout_s:g} s; --timeout allows more. {see}")
+            if progress.preparing:
+                slow = f"importing {module} and starting the {' and the '.join(progress.preparing)}"
+            text = f"{slow} took more than {candidate.timeout_s:g} s; --timeout allows more. {see}"
+            raise Timeout("\n".join([text, *progress.warnings]))
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:

@@ -273,9 +273,9 @@ def read_report(directory: Path, name: str) -> Report | None:
     return None if report is None or report.preparing else report
 
 
-def read_preparing(directory: Path, name: str) -> tuple[str, ...]:
-    """Name the parts that a deploy is waiting for, such as "service Embedder". There are none during the import."""
-    return (_read_report(directory, name) or Report()).preparing
+def read_progress(directory: Path, name: str) -> Report:
+    """Return a job runner's report even if its start has no outcome yet. It is empty during the import."""
+    return _read_report(directory, name) or Report()
 
 
 def _read_report(directory: Path, name: str) -> Report | None:

@@ -116,7 +116,8 @@ def test_a_failed_deploy_changes_nothing(supervisor: Supervisor, mishap: str, mo
 
 
 def test_a_deploy_that_times_out_names_the_slow_service(supervisor: Supervisor) -> None:
-    supervisor.deploy(Report(preparing=("service Model",)), timeout_s=0)
+    supervisor.deploy(Report(preparing=("service Model",), warnings=("it imports again",)), timeout_s=0)
+    assert "it imports again" in str(supervisor.replies[0])
     assert "starting the service Model took more than 0 s" in str(supervisor.replies[0])
     assert supervisor.saved() == []
 

@@ -25,6 +25,7 @@ Read in this order:
                        nested            running a subtask for the task that waits for it
     runners' parents   zygote            the node's zygote and the programs' templates
                        fork_server       a fork of the client program, for `mp_context=get_context("fork")`
+                       spares            its children that prepare before a runner is requested
                        fork_safety       whether an import has left threads that a fork would lack
                        runner_start      from a fork to a runner: directly, or by an exec in portable mode
 

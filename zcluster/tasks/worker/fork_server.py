@@ -18,11 +18,12 @@ from __future__ import annotations
 import atexit
 import gc
 import os
+import pickle
 import signal
 import socket
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
@@ -31,6 +32,7 @@ from zcluster import platform
 from zcluster.errors import LimitReached
 from zcluster.platform import peers
 from zcluster.tasks.worker import runner, zygote
+from zcluster.tasks.worker.spares import Order, Purpose, Spare, purpose_of
 
 if TYPE_CHECKING:
     from zcluster.shipping.program import Program
@@ -65,18 +67,27 @@ class ForkServer:
                 opened.callback(os.close, owner)
                 self._stop = platform.Wakeup()
                 on_error.callback(self._stop.close)
+                self._orders, orders = socket.socketpair()
+                opened.enter_context(orders)
+                on_error.enter_context(self._orders)
                 # The program's signal handlers must never run in the server.
                 mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
                 opened.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
                 self._pid = platform.fork()
                 if not self._pid:
-                    _serve(listener, owner, self._stop, mask, inherits)
+                    self._orders.close()
+                    _serve(partial(_Server, listener, orders, owner, self._stop, mask, inherits))
                 on_error.pop_all()
                 peers.hand_over(listener, self._pid)
         except OSError as error:
             raise LimitReached(
                 f"the program cannot be forked: {error}. Free memory, processes or open files, or leave out mp_context"
             ) from None
+
+    def order_spares(self, order: Order) -> None:
+        """Have the server start spares. It takes only one order."""
+        with suppress(OSError):  # the first request reports a server that has died
+            self._orders.sendall(pickle.dumps(order))
 
     def is_alive(self) -> bool:
         """Return whether the server has neither been closed nor killed."""
@@ -93,18 +104,19 @@ class ForkServer:
                 pid, self._pid = self._pid, 0
                 self._stop.set()
                 self._stop.close()
+                self._orders.close()
                 with suppress(ChildProcessError):  # the program reaps all of its children itself
                     os.waitpid(pid, 0)
 
 
-def _serve(listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int], inherits: bool) -> NoReturn:
+def _serve(make_server: Callable[[], _Server]) -> NoReturn:
     """Run the server in the child, without ever returning into the program's code or running its exit handlers."""
     try:
         os.setsid()  # Ctrl-C is for the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
         signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
-        _Server(listener, owner, stop, mask, inherits).run()
+        make_server().run()
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
@@ -115,18 +127,27 @@ class _Server(zygote.Forker):
     """The loop of the fork server. It exits when the process `owner` has exited, or `stop` is set."""
 
     def __init__(
-        self, listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int], inherits: bool
+        self,
+        listener: socket.socket,
+        orders: socket.socket,
+        owner: int,
+        stop: platform.Wakeup,
+        mask: Iterable[int],
+        inherits: bool,
     ) -> None:
         super().__init__(inherits=inherits)
         self._listener = listener
         self._owner, self._stop = owner, stop
         self._mask = mask
+        self._orders = orders
+        self._spares: list[Spare] = []
         self._templates: set[socket.socket] = set()
         # If SIGCHLD were ignored, exit codes would be lost.
         self._sigchld_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     def run(self) -> None:
         self._reactor.watch(self._listener.fileno(), self._accept)
+        self._reactor.watch(self._orders.fileno(), self._take_order)
         for descriptor in (self._owner, self._stop.fd):
             self._reactor.watch(descriptor, self._exit)
         while True:
@@ -144,15 +165,69 @@ class _Server(zygote.Forker):
             self._templates.remove(template)
             template.close()
 
+    def _take_order(self) -> None:
+        self._reactor.unwatch(self._orders.fileno())
+        with suppress(EOFError, pickle.UnpicklingError, OSError):  # the program has ended, or a fork was refused
+            with self._orders.makefile("rb") as stream:
+                order: Order = pickle.load(stream)
+            for purpose in order.purposes:
+                self._fork_spare(purpose, order.prepare)
+
+    def _fork_spare(self, purpose: Purpose, prepare: Callable[[], object]) -> None:
+        server_end, spare_end = peers.message_pair()
+
+        def run() -> None:
+            server_end.close()
+            self._leave_parent()
+            prepare()
+            with spare_end:
+                received = zygote.receive_request(spare_end)
+            if received is not None:
+                request, descriptors = received
+                self._become(request, peers.message_socket(descriptors.connection), descriptors)
+
+        with spare_end:
+            pid, pidfd = zygote.fork_child(run)
+        spare = Spare(purpose, pid, pidfd, server_end)
+        self._spares.append(spare)
+        self._reactor.watch(pidfd, partial(self._end_spare, spare))
+
+    def _start_runner(
+        self, request: zygote.Request, end: socket.socket, descriptors: zygote.Descriptors
+    ) -> tuple[int, int]:
+        """Pass the request on to a spare, or else fork a runner."""
+        for spare in self._spares:
+            if spare.purpose == purpose_of(descriptors.record):
+                with suppress(OSError):  # it has just died
+                    zygote.request_runner(spare.requests, request, descriptors)
+                    self._forget_spare(spare)
+                    return spare.pid, spare.pidfd
+        return super()._start_runner(request, end, descriptors)
+
+    def _forget_spare(self, spare: Spare) -> None:
+        self._spares.remove(spare)
+        self._reactor.unwatch(spare.pidfd)
+        spare.requests.close()
+
+    def _end_spare(self, spare: Spare) -> None:
+        self._forget_spare(spare)
+        os.close(spare.pidfd)
+        zygote.kill_child(spare.pid)
+        zygote.reap_child(spare.pid)
+
     def _exit(self) -> None:
+        for spare in list(self._spares):
+            self._end_spare(spare)
         self._kill_runners()
         peers.hand_over(self._listener, os.getpid())
         self._listener.close()
         os._exit(0)
 
     def _enter_child(self) -> None:
-        for connection in (self._listener, *self._templates):
+        for connection in (self._listener, self._orders, *self._templates):
             connection.close()
+        for spare in self._spares:
+            spare.requests.close()
         os.close(self._owner)
         self._stop.close()
         if self._sigchld_handler is not None:

@@ -99,7 +99,7 @@ def request_runner(connection: socket.socket, request: Request, descriptors: Des
     rp.send_with_descriptors(connection, rp.encode(request), list(descriptors))
 
 
-def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | None:
+def receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | None:
     """Return the next request, or None if the peer has closed the connection.
 
     Raises:
@@ -143,7 +143,7 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
         os._exit(code)
 
 
-def _kill(pid: int) -> None:
+def kill_child(pid: int) -> None:
     """Kill a child together with its process group, because this process may not live to reap it."""
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
@@ -151,7 +151,7 @@ def _kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
 
 
-def _reap(pid: int) -> int:
+def reap_child(pid: int) -> int:
     """Wait for a child and return its exit code, negative for a signal.
 
     The rest of its process group is killed first: until the child is reaped, the group's id cannot be reused.
@@ -215,7 +215,7 @@ class Zygote:
     def _request(self, worker: socket.socket) -> None:
         """Forward a worker's request to its program's template, forking one if needed, or drop a closed connection."""
         try:
-            received = _receive_request(worker)
+            received = receive_request(worker)
         except OSError:
             received = None
         if received is None:
@@ -259,7 +259,7 @@ class Zygote:
         """
         self._reactor.unwatch(template.pidfd)
         os.close(template.pidfd)
-        code = _reap(template.pid)
+        code = reap_child(template.pid)
         unread = select.poll()
         unread.register(template.template_end, select.POLLIN)
         if code == EXIT_THREADS:
@@ -305,23 +305,22 @@ class Forker(ABC):
             False if the connection has ended.
         """
         try:
-            received = _receive_request(requests)
+            received = receive_request(requests)
         except ConnectionError:
             return False
         if received is None:
             return False
         request, descriptors = received
-        program = _read_all(descriptors.program)
-        os.close(descriptors.program)
         end = peers.message_socket(descriptors.connection)
         try:
-            pid, pidfd = fork_child(lambda: self._become(request, program, end, descriptors))
+            pid, pidfd = self._start_runner(request, end, descriptors)
         except OSError as error:
             _report_no_runner(descriptors, f"no process can be forked for a task: {error}")
             end.close()
             return True
         finally:
             for file in (
+                descriptors.program,
                 descriptors.cache,
                 descriptors.progress,
                 descriptors.record,
@@ -335,24 +334,33 @@ class Forker(ABC):
         self._reactor.watch(pidfd, lambda: self._on_exit(pid, pidfd, end))
         return True
 
+    def _start_runner(self, request: Request, end: socket.socket, descriptors: Descriptors) -> tuple[int, int]:
+        """Return the pid and a pidfd of the child that serves a request."""
+
+        def run() -> None:
+            self._leave_parent()
+            self._become(request, end, descriptors)
+
+        return fork_child(run)
+
     def _kill_runners(self) -> None:
         """Kill and reap all runners, with their process groups."""
         running = [pid for pid in self._runners.values() if pid]
         for pid in running:
-            _kill(pid)
+            kill_child(pid)
         for pid in running:
-            _reap(pid)
+            reap_child(pid)
 
     def _on_worker_gone(self, pid: int, end: socket.socket) -> None:
         """Kill a runner whose worker has closed the connection or died."""
         self._reactor.unwatch(end.fileno())
-        _kill(pid)
+        kill_child(pid)
 
     def _on_exit(self, pid: int, pidfd: int, end: socket.socket) -> None:
         self._reactor.unwatch(pidfd)
         os.close(pidfd)
         self._runners[end] = 0
-        self._report_exit(end, rp.NOTICE + rp.encode(rp.Exited(_reap(pid))))
+        self._report_exit(end, rp.NOTICE + rp.encode(rp.Exited(reap_child(pid))))
 
     def _report_exit(self, end: socket.socket, message: bytes) -> None:
         """Send the exit notice as soon as the worker has room for it, then close the connection."""
@@ -367,12 +375,16 @@ class Forker(ABC):
         del self._runners[end]
         end.close()
 
-    def _become(self, request: Request, program: bytes, end: socket.socket, descriptors: Descriptors) -> None:
-        """Run the runner, in the child."""
+    def _leave_parent(self) -> None:
         os.setsid()
         self._enter_child()
         for other in self._runners:
             other.close()
+
+    def _become(self, request: Request, end: socket.socket, descriptors: Descriptors) -> None:
+        """Run the runner, in the child."""
+        program = _read_all(descriptors.program)
+        os.close(descriptors.program)
         os.dup2(descriptors.stdout, 1)
         os.dup2(descriptors.stderr, 2)
         os.close(descriptors.stdout)
@@ -452,7 +464,7 @@ class Template(Forker):
         self._connection.close()
 
     def _forward_request(self) -> None:
-        received = _receive_request(self._connection)
+        received = receive_request(self._connection)
         if received is None:
             os._exit(0)
         request, descriptors = received
@@ -485,7 +497,7 @@ def _ends_its_importer(module: str) -> bool:
 
     pid, pidfd = fork_child(attempt)
     os.close(pidfd)
-    return _reap(pid) != 0
+    return reap_child(pid) != 0
 
 
 def _report_no_runner(descriptors: Descriptors, text: str) -> None:
