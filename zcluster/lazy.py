@@ -8,9 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from zcluster.adapters import job_store
+from zcluster.adapters import is_address, job_store
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, find_directory
+from zcluster.text.addresses import hide_secrets
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -27,7 +28,14 @@ class _Connection(NamedTuple):
 
     client: Client
     environment: list[str | None]
-    places: list[Path]
+    places: list[Path | str]
+
+
+def _place_of(name: str | os.PathLike[str] | None) -> Path | str:
+    """Return the directory or the address to which an argument of `connect` leads."""
+    if name is None and not os.environ.get(DIRECTORY_VARIABLE):
+        name = os.environ.get(NAME_VARIABLE) or None
+    return str(name) if is_address(name) else find_directory(name)
 
 
 class LazyClient(Client):
@@ -74,7 +82,7 @@ class LazyClient(Client):
         with self._lock():
             earlier = self._connection
             name, kv, streams = self._arguments
-            places = [find_directory(name), find_directory(kv or name)]
+            places = [_place_of(name), _place_of(kv or name)]
             if earlier is not None and earlier.places == places:
                 self._connection = earlier._replace(environment=environment)
                 return earlier.client
@@ -153,8 +161,10 @@ class LazyClient(Client):
 
     def __repr__(self) -> str:
         connection = self._connection
-        state = "not connected" if connection is None else f"connected to {connection.client.address}"
-        return f"<zcluster.LazyClient, {state}>"
+        if connection is None:
+            return "<zcluster.LazyClient, not connected>"
+        address = connection.client.address
+        return f"<zcluster.LazyClient, connected to {hide_secrets(address) if is_address(address) else address}>"
 
     def _repr_html_(self) -> None:
         """Let a notebook show `repr`, which does not connect."""

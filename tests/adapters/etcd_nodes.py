@@ -13,6 +13,7 @@ import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import zcluster
 
@@ -30,6 +31,14 @@ def free_ports(count: int) -> list[int]:
         if len(ports) == count:
             return ports
     raise RuntimeError("no free ports")
+
+
+def administer(nodes: EtcdNodes, verb: str, token: str = "", **arguments: Any) -> Any:
+    with closing(HTTPConnection("127.0.0.1", nodes.ports[0], timeout=60)) as connection:
+        connection.request("POST", f"/v3/auth/{verb}", json.dumps(arguments), {"Authorization": token} if token else {})
+        answer = connection.getresponse()
+        assert answer.status == 200, answer.read()
+        return json.load(answer)
 
 
 class EtcdNodes:

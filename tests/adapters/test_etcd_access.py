@@ -3,33 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import zcluster
 from tests.adapters.certificates import certify
 from tests.adapters.conftest import missing
-from tests.adapters.etcd_nodes import EtcdNodes
+from tests.adapters.etcd_nodes import EtcdNodes, administer
 from zcluster.coordination import Lock
 
 if reason := missing("etcd"):
     pytest.skip(reason, allow_module_level=True)
-
-
-def administer(nodes: EtcdNodes, verb: str, token: str = "", **arguments: Any) -> Any:
-    with closing(HTTPConnection("127.0.0.1", nodes.ports[0], timeout=60)) as connection:
-        connection.request("POST", f"/v3/auth/{verb}", json.dumps(arguments), {"Authorization": token} if token else {})
-        answer = connection.getresponse()
-        assert answer.status == 200, answer.read()
-        return json.load(answer)
 
 
 @pytest.fixture

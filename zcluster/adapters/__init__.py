@@ -11,7 +11,7 @@
     job_store   the store that `connect()` reaches in a job there
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
-    hosts       checking the hosts of an address
+    hosts       checking the login and the hosts of an address
 
 An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
 the system and says what to do instead. The packages of these systems are imported only when they are used.
@@ -30,6 +30,7 @@ from typing import Final, Literal, NamedTuple
 
 from zcluster.errors import InvalidInput, NotSupported
 from zcluster.release import moved
+from zcluster.text.addresses import hide_secrets
 
 moved.install()  # actors and services on Ray hold pickles with former names
 
@@ -72,7 +73,7 @@ def adapter_for(address: str) -> Adapter:
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
         examples = ", ".join(each.example for each in ADAPTERS.values() if each.part != "streams")
-        raise InvalidInput(f"{address!r} is not a supported address; use one like {examples}")
+        raise InvalidInput(f"{hide_secrets(address)!r} is not a supported address; use one like {examples}")
     return adapter
 
 

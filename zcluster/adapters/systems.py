@@ -97,7 +97,10 @@ class System:
 
     def stream_backend(self, kv: Callable[[], KV | AsyncKV], *, blocking: bool) -> StreamBackend:
         """Return the backend for blocking or async stream handles. `kv` returns the client's store of the same kind."""
-        raise NotSupported(f'{self.name} has no streams: name NATS, as in zcluster.connect(…, streams="{_NATS}")')
+        raise NotSupported(
+            f'{self.name} has no streams: name NATS, as in zcluster.connect(…, streams="{_NATS}"), '
+            "or with --streams in a command"
+        )
 
     def close(self) -> None:
         """Close the connections that the constructor made. Idempotent. In a forked child, leave the parent's alone."""

@@ -26,7 +26,7 @@ from zcluster.admin.access import Access
 from zcluster.admin.operations import ask_leader, resolve
 from zcluster.base import wire
 from zcluster.base.types import Index
-from zcluster.errors import Degraded, InvalidInput, Timeout
+from zcluster.errors import Degraded, InvalidInput, NotSupported, Timeout
 from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
 from zcluster.platform.clock import monotonic
 from zcluster.storage import backup_file
@@ -51,6 +51,11 @@ def backup(
         target: the path of a new file, or a stream such as a pipe that is open for writing.
     """
     guests.require_files(access.directory, "back it up")
+    if access.spec.shares_data:
+        raise NotSupported(
+            f"cluster {access.spec.name!r} keeps its data in etcd and NATS, so a backup of its nodes would lack that "
+            "data. Back up those systems, with `etcdctl snapshot save` and `nats account backup`"
+        )
     if isinstance(target, Path):
         target = target.expanduser().absolute()
         if target.is_fifo():

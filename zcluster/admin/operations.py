@@ -74,7 +74,11 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     replies = access.ask_status(able)
     leader, _ = find_leader(spec, replies.nodes)
     stored = report.NOT_READ
-    if complete and leader is not None:
+    if complete and spec.shares_data:
+        from zcluster.admin.shared_data import read_shared_data  # it imports the client
+
+        stored = read_shared_data(spec, has_leader=leader is not None)
+    elif complete and leader is not None:
         stored = _read_store(spec, leader, supervisor)
     status = report.describe(spec, supervisor, replies, stored, installed)
     if measured:

@@ -45,6 +45,7 @@ from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.system import deployments, guests
 from zcluster.system.process import boot_id
+from zcluster.system.shared_data import read_addresses
 from zcluster.text.formatting import plural
 
 SOUND: Final = "sound"
@@ -128,6 +129,7 @@ def force_new(
         aside=kept,
         copying=copying,
         lost=lost.append,
+        data=read_addresses(spec),
     )
     save_spec(msgspec.structs.replace(config.load_spec(kept), name=kept.name[:64]))
     events.record(kept, "set_aside", node, kept=kept.name)

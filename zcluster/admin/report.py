@@ -39,6 +39,7 @@ from zcluster.status.records import (
     WorkerStatus,
 )
 from zcluster.status.replies import ChildProcess, NodeReply, RouterReply, SupervisorReply
+from zcluster.status.shared_data import SharedData
 from zcluster.system import deployments, run_files
 from zcluster.system import process as system
 from zcluster.text.formatting import age_text
@@ -66,6 +67,7 @@ class Stored(NamedTuple):
     job_queues: list[QueueInfo] | None = None
     services: list[ServiceInfo] | None = None
     streams: list[StreamStatus] | None = None
+    shared_data: SharedData | None = None
 
 
 NOT_READ: Final = Stored()
@@ -116,6 +118,7 @@ def describe(
         tasks_per_s=router.tasks_per_s,
         router=replies.router,
         job_queues=stored.job_queues,
+        shared_data=stored.shared_data,
         directory=spec.directory,
         installed_version=installed_version,
         ephemeral=spec.ephemeral,

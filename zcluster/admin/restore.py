@@ -48,6 +48,7 @@ from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Deployment
+from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
@@ -159,6 +160,7 @@ def seed_cluster(
     aside: Path | None = None,
     copying: Copying = _silent,
     lost: Callable[[OwnedFile], None] | None = None,
+    data: Addresses = OWN_DATA,
 ) -> ClusterSpec:
     """Make a stopped cluster. Clients' sessions in the machine end: it is another cluster, with an id of its own.
 
@@ -169,6 +171,7 @@ def seed_cluster(
         nodes: by default n1, n2 ... as many as the settings say.
         inactive: the deployments of the original cluster. They are recorded, but not started.
         lost: see `node.backup.seed_nodes`.
+        data: where its clients find the data.
 
     Raises:
         Conflict: The directory is not empty.
@@ -190,6 +193,8 @@ def seed_cluster(
         origin.machine.kv.revision = first_revision(origin.machine.kv.revision, time.time_ns() // MS)
         seed_nodes(lambda _: PosixDisk(), spec, origin, progress=partial(copying, "copying"), lost=lost)
         save_spec(spec)
+        if data != OWN_DATA:
+            write_addresses(spec, data)
         if inactive:
             try:
                 deployments.save(spec.path, (), inactive)

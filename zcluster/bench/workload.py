@@ -127,6 +127,8 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
     """Return the settings of the cluster, the load, the workload and the machine, for a result."""
     cluster = getattr(getattr(client, "spec", None), "settings", None)
     known = msgspec.to_builtins(cluster) if cluster is not None else {}
+    if cluster is not None and client.spec.shares_data:
+        known |= {"engine": "etcd and NATS", "durability": "as they are set up"}
     names = ("engine", "nodes", "workers", "durability", "balance", "transport")
     return (
         {name: known[name] for name in names if name in known}

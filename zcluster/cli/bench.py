@@ -296,6 +296,7 @@ def streams(ctx: click.Context, app: App, /, value_size: int, batch: int | None,
     load, objectives = _understood(given)
     default_batch = max(1, min(100, (1 << 20) // max(1, value_size)))
     work = StreamWork(record_size=value_size, batch=default_batch if batch is None else batch)
+    app.cluster()  # refuses an address
     with app.connect() as client:
         on_progress = _announce(app, header(load.callers, stream_settings(client, load, work)), load)
         result, rates = run_streams(client, load, work, on_progress)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zcluster.cli.shared.app import App
+from zcluster.config import find_directory
 
 if TYPE_CHECKING:
     from zcluster.bench import Result
@@ -51,6 +52,7 @@ def check_belongs_together(app: App, is_temporary: bool, given: Mapping[str, Any
         click.UsageError: -c is given with temporary clusters, or one of their options with the running cluster.
     """
     if not is_temporary:
+        find_directory(app.name)  # refuses an address
         for name, option in OF_PRIVATE_CLUSTERS.items():
             if given.get(name) not in (None, ()):
                 raise click.UsageError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -61,6 +62,7 @@ def call(
 
     args, kwargs = parse_call(arguments, keywords)
     name = f"{service}.{method}"
+    app.cluster()  # refuses an address
     with app.connect(f"the result of {name}") as client:
         _require_current_release(client, service)
         future = ServiceMethod(client.service(service).__service__, method)(
@@ -94,7 +96,8 @@ def _require_current_release(client: Client, service: str) -> None:
     from zcluster.errors import NotSupported
     from zcluster.services import records
 
-    stored = client.kv.list(records.REPLICAS).values()
+    with closing(client.service_backend.open_store()) as kv:
+        stored = kv.list(records.REPLICAS).values()
     record = records.current(records.decode_all(stored, records.ServiceRecord), service)
     if record is not None and not record.interface.takes_shell_arguments:
         raise NotSupported(f"the service {service} runs on an older zcluster; deploy {record.module} again")

@@ -101,6 +101,10 @@ def chaos(
     from zcluster.chaos.schedule import DEFAULT_KINDS, parse_kinds
 
     cluster = app.cluster() if dry_run else app.running_cluster()
+    if cluster.spec.shares_data:
+        raise click.UsageError(
+            f'cluster "{cluster.name}" keeps its data in etcd, which faults of its nodes do not test'
+        )
     if seed is None:
         seed = secrets.randbelow(1 << 31)
     kinds = parse_kinds(faults) if faults is not None else DEFAULT_KINDS

@@ -192,10 +192,11 @@ def check_cluster(name: str) -> Finding:
     """Whether `up` can use the directory of the chosen cluster. Only reads."""
     from zcluster.config import find_directory, load_spec
     from zcluster.errors import Error, NotRunning
+    from zcluster.system.shared_data import read_addresses
 
     try:
         directory = find_directory(name)
-        load_spec(directory)
+        read_addresses(load_spec(directory))
     except Error as error:
         if not isinstance(error, NotRunning) or os.sep in name:
             return Finding("cluster", FAIL, str(error))

@@ -41,8 +41,8 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     done: list[dict[str, Any]] = []
     failed: Error | None = None
     for name in names:
-        app.transient(f"   stopping {name} …")
         existed = find_directory(name).exists()
+        app.transient(f"   stopping {name} …")
         try:
             ran = lifecycle.down(name, timeout, purge=purge)
         except Error as error:

@@ -90,8 +90,10 @@ def _why_late(app: App, late: Timeout) -> Error:
     from zcluster.status.judge import may_have_quorum
     from zcluster.status.records import NO_QUORUM
 
+    if app.connected_to is None:
+        return late
     try:
-        status = app.cluster().describe()
+        status = app.connected_to.describe()
     except Error:
         return late
     if status.state == NO_QUORUM and not may_have_quorum(status):

@@ -38,7 +38,7 @@ from zcluster.cli.shared.arguments import DURATION, MOMENT, time_text
 from zcluster.cli.status import job_lines
 from zcluster.cli.trend import queue_trends
 from zcluster.cli.undeploy import undeploy
-from zcluster.errors import NoQuorum, Timeout, UnknownJob
+from zcluster.errors import NoQuorum, NotRunning, Timeout, UnknownJob
 from zcluster.status import overview
 from zcluster.status.plain import plain
 from zcluster.text.escaping import escape
@@ -73,11 +73,16 @@ def jobs(ctx: click.Context, app: App) -> None:
     """Show the queues of durable jobs, the deployed modules and the next scheduled runs."""
     if ctx.invoked_subcommand is not None:
         return
+    if app.has_address:
+        _show_queues(app)
+        return
     from zcluster.base.problems import text
     from zcluster.status.judge import BUSY_ADVICE, may_have_quorum
 
     cluster = app.running_cluster()
     status = cluster.describe()
+    if status.shared_data is not None and status.shared_data.kv_error:
+        raise NotRunning(f"the jobs cannot be read: {status.shared_data.kv_error}")
     if status.job_queues is None and status.quorum:  # an election is under way, or a node is starting
         cluster.wait_leader()
         status = cluster.describe()
@@ -97,6 +102,16 @@ def jobs(ctx: click.Context, app: App) -> None:
     ]
     nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} deploy MODULE"
     app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
+
+
+def _show_queues(app: App) -> None:
+    """Show what the store alone knows. Deployed modules belong to a host."""
+    with app.connect("the jobs") as client:
+        queues = client.jobs.queues()
+    problems = [problem for queue in queues for problem in queue.problems]
+    app.emit(plain({"cluster": app.shown_name, "queues": queues, "problems": problems}))
+    sections = [_queue_table(queues), _schedule_table(queues), [escape(f"Jobs: {problem}") for problem in problems]]
+    app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or "No jobs")
 
 
 def _queue_table(queues: Sequence[QueueInfo]) -> list[str]:

@@ -87,18 +87,20 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
         if os.sep in command[0] and os.path.isfile(command[0]):
             raise InvalidInput(f"{command[0]!r} is not executable; fix that with chmod +x")
         raise InvalidInput(f"command not found: {command[0]!r}")
-    cluster = app.running_cluster()
-    client = cluster.connect()  # before the fork: a supervisor that this starts must not descend from the keeper
+    cluster = None if app.has_address else app.running_cluster()
+    place = cluster.name if cluster else app.shown_name
+    # A supervisor that `connect` starts must not descend from the keeper, whereas gRPC must start after the fork.
+    early_client = cluster.connect() if cluster else None
     app.clear_transient()  # its timer is a thread, and a fork follows
     environment = lock_processes.caller_environment()
-    if app.cluster_given:
+    if app.cluster_given or app.streams_given:
         choose_cluster(environment, app, cluster)
 
     def keep(keeper: lock_processes.Keeper) -> int:
         try:
-            app.notice(f"   waiting for lock {line_text(name)} …")
-            with client:
-                return _Job(app, keeper, client, name, command, ttl).run(cluster.name, environment, timeout)
+            with early_client or app.connect() as client:
+                app.notice(f"   waiting for lock {line_text(name)} …")
+                return _Job(app, keeper, client, name, command, ttl).run(place, environment, timeout)
         except (Exception, KeyboardInterrupt) as error:
             return report_error(app, error)
         finally:

@@ -168,8 +168,14 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
         click.Option(
             ["-c", "--cluster", "cluster_given"],
             metavar="NAME",
-            help='Name or path of the cluster (default: $ZCLUSTER_NAME, else "default").',
+            help='Name or path of the cluster, or etcd://… (default: $ZCLUSTER_NAME, else "default").',
             shell_complete=_complete_cluster,
+            **common,
+        ),
+        click.Option(
+            ["--streams", "streams_given"],
+            metavar="ADDRESS",
+            help="With -c etcd://…: the address of NATS (default: $ZCLUSTER_STREAMS).",
             **common,
         ),
         click.Option(["--json"], is_flag=True, help="Print one JSON object and nothing else.", **common),
@@ -195,7 +201,18 @@ class _TakesGlobals(click.Command):
     def __init__(self, *arguments: Any, **attributes: Any) -> None:
         super().__init__(*arguments, **attributes)
         offer(self.params)
-        self.params.extend(global_options(hidden=True))
+        own_flags = {flag for parameter in self.params for flag in parameter.opts}
+        self.params.extend(option for option in global_options(hidden=True) if option.opts[-1] not in own_flags)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command. One with a --streams of its own also gets the global one."""
+        app = ctx.ensure_object(App)
+        if "streams" in ctx.params:
+            if ctx.params["streams"] is None:
+                ctx.params["streams"] = app.streams
+        elif not isinstance(self, click.Group):  # the sub-command of a group may still bring -c
+            app.check_streams()
+        return super().invoke(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta["zcluster.arguments"] = tuple(args)
@@ -284,7 +301,7 @@ class Root(_Suggesting):
     ) -> Any:
         """Run one call and exit with its code (return it if not `standalone_mode`). Never a traceback but with -v."""
         app = extra.pop("obj", None) or App()
-        arguments = list(sys.argv[1:] if args is None else args)
+        arguments = app.arguments = list(sys.argv[1:] if args is None else args)
         code = _close_streams(self._run(app, arguments, extra))
         if standalone_mode:
             sys.exit(code)
@@ -349,11 +366,12 @@ def report_error(app: App, error: BaseException) -> int:
         raise error
     app.clear_transient()
     kind, text, code, advice = _judge(app, error)
+    text = app.without_secrets(text)
     if app.verbose or os.environ.get("ZCLUSTER_DEBUG"):
         import traceback
 
         if not isinstance(error, click.ClickException | click.Abort | KeyboardInterrupt):
-            app.tell("".join(traceback.format_exception(error)))
+            app.tell(app.without_secrets("".join(traceback.format_exception(error))))
     if app.json:
         try:
             app.emit({"error": {"type": kind, "message": text, **_codes(error)}})

@@ -18,8 +18,12 @@ if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
 
 
-def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster) -> None:
-    """Change `environment` so that `zcluster.connect()` without arguments connects to this cluster."""
+def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Cluster | None) -> None:
+    """Make a plain `zcluster.connect()` in `environment` reach this cluster, or with None the command's address."""
+    if cluster is None:
+        environment.update(ZCLUSTER_NAME=app.name, ZCLUSTER_STREAMS=app.streams or "")
+        environment.pop("ZCLUSTER_DIRECTORY", None)
+        return
     at_path = os.sep in app.name  # which may come from this very environment
     environment["ZCLUSTER_NAME"] = cluster.name
     environment.pop("ZCLUSTER_DIRECTORY", None)  # inside a task it names the task's own cluster, and would win
@@ -39,12 +43,12 @@ def run(ctx: click.Context, app: App, script: str, arguments: tuple[str, ...]) -
     """
     from zcluster.errors import InvalidInput
 
-    cluster = app.running_cluster()
+    cluster = None if app.has_address else app.running_cluster()
     if not Path(script).is_file():
         raise InvalidInput(f"there is no script {script}")
     environment = dict(os.environ)
     choose_cluster(environment, app, cluster)
     app.clear_transient()  # the terminal is the script's now
     code = Program([sys.executable, script, *arguments], environment, output=2 if app.json else None).wait()
-    app.emit({"cluster": cluster.name, "script": script, "exit_code": code})
+    app.emit({"cluster": cluster.name if cluster else app.shown_name, "script": script, "exit_code": code})
     ctx.exit(code)

@@ -27,15 +27,16 @@ def shell(ctx: click.Context, app: App) -> None:
     """
     if app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with a Python prompt")
-    cluster = app.running_cluster()
+    cluster = None if app.has_address else app.running_cluster()
+    name = cluster.name if cluster else app.shown_name
     choose_cluster(os.environ, app, cluster)  # for zcluster.connect()
-    app.clear_transient()
     if "" not in sys.path:
         sys.path.insert(0, "")
     # A module of its own in the place of ours: functions that are typed here travel by value, as from any script, and
     # completion looks there.
     main, before = ModuleType("__main__"), sys.modules["__main__"]
-    with cluster.connect() as client:
+    with app.connect() as client:
+        app.clear_transient()
         names = {"client": client, "kv": client.kv, "submit": client.submit, "cluster": cluster}
         vars(main).update(names)
         sys.modules["__main__"] = main
@@ -43,7 +44,7 @@ def shell(ctx: click.Context, app: App) -> None:
             if sys.stdin.isatty():
                 _converse(
                     vars(main),
-                    "" if app.quiet else f'{", ".join(names)}: cluster "{cluster.name}". Press Ctrl-D to exit.',
+                    "" if app.quiet else f'{", ".join(names)}: cluster "{name}". Press Ctrl-D to exit.',
                 )
             elif not _run(vars(main), _piped_script()):
                 ctx.exit(1)

@@ -165,6 +165,12 @@ _PROBLEMS: Final = {
     "streams_full": "Streams",
     "capacity_near": "Limit",
     "capacity_reached": "Limit",
+    "etcd_unusable": "Data",
+    "nats_unusable": "Data",
+    "etcd_size_unknown": "Data",
+    "etcd_keeps_history": "Data",
+    "etcd_near_full": "Data",
+    "etcd_full": "Data",
     "setting_pending": "Setting",
     "segments_lost": "LOST",
     "segments_damaged": "Repair",
@@ -269,6 +275,7 @@ def footer(status: Status, command: str) -> list[str]:
         lines.append("Router: ✗ restarting")
     if status.gateway is not None:
         lines.append(escape(f"Gateway: {status.gateway.url} · {status.gateway.error or status.gateway.state}"))
+    lines += _shared_data_summary(status)
     lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)
@@ -295,6 +302,14 @@ def footer(status: Status, command: str) -> list[str]:
     if verified is not None and verified.equal:
         lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
     return lines + _advice(status, command)
+
+
+def _shared_data_summary(status: Status) -> list[str]:
+    shared = status.shared_data
+    if shared is None or shared.kv is None:
+        return []
+    size = f" ({size_text(shared.size_bytes)} of {size_text(shared.quota_bytes)})" if shared.quota_bytes else ""
+    return [escape(f"Data: {shared.kv}{size} · {shared.streams or 'no streams'}")]
 
 
 def _actor_summary(status: Status) -> list[str]:

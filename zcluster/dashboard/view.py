@@ -103,7 +103,7 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
         "job_queues": plain(status.job_queues),
         "job_functions": plain(job_functions(status.job_queues or ())),
         "job_runners": plain(status.job_runners),
-        "streams": max((reply.streams for reply in status.replies.values()), default=0),
+        "streams": status.stream_count,
         "problems": [escape(text(problem)) for problem in status.problem_details],
         "fix": [_describe_fix(fix, language.command) for fix in status.fix_details],
     }

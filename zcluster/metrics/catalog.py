@@ -25,6 +25,10 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_workers_expected": Metric(GAUGE, "Desired number of workers"),
     "zcluster_capacity_used": Metric(GAUGE, "Use of a capacity that a setting limits", ("capacity", "setting")),
     "zcluster_capacity_limit": Metric(GAUGE, "Limit of a capacity, if it has one", ("capacity", "setting")),
+    # -- shared data
+    "zcluster_shared_data_up": Metric(GAUGE, "Whether this host can read from etcd or NATS", ("system",)),
+    "zcluster_etcd_bytes": Metric(GAUGE, "Size of etcd's database, including its history"),
+    "zcluster_etcd_quota_bytes": Metric(GAUGE, "Size at which etcd refuses writes"),
     # -- each node
     "zcluster_node_up": Metric(GAUGE, "Whether the node responds", ("node",)),
     "zcluster_node_leader": Metric(GAUGE, "Whether the node is the leader", ("node",)),

@@ -25,6 +25,7 @@ from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.status import overview
 from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
 from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
+from zcluster.status.shared_data import SharedData
 from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
@@ -83,7 +84,9 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
         yield from _of_tasks(router)
     yield from _of_jobs(status)
     yield from _of_apps(status)
-    if status.leader and any(reply.streams for reply in status.replies.values()):
+    if status.shared_data is not None:
+        yield from _of_shared_data(status.shared_data)
+    if status.stream_count and (status.leader or status.shared_data):
         yield from _of_streams(spec)
     yield from _of_processes(spec, status)
     if status.gateway is not None:
@@ -111,6 +114,16 @@ def _of_cluster(status: Status) -> Iterator[Sample]:
         yield Sample("zcluster_capacity_used", (capacity.name, capacity.setting), capacity.used)
         if capacity.limit:
             yield Sample("zcluster_capacity_limit", (capacity.name, capacity.setting), capacity.limit)
+
+
+def _of_shared_data(shared: SharedData) -> Iterator[Sample]:
+    yield Sample("zcluster_shared_data_up", ("etcd",), int(not shared.kv_error))
+    if shared.streams:
+        yield Sample("zcluster_shared_data_up", ("nats",), int(not shared.streams_error))
+    if shared.size_bytes:
+        yield Sample("zcluster_etcd_bytes", (), shared.size_bytes)
+    if shared.quota_bytes:
+        yield Sample("zcluster_etcd_quota_bytes", (), shared.quota_bytes)
 
 
 def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:

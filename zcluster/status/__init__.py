@@ -9,6 +9,7 @@
     job_problems  why jobs do not run
     apps          the state of each deployed service and consumer
     app_problems  why services and consumers do not run
+    shared_data   the state and the problems of etcd and NATS, after `up --kv`
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster

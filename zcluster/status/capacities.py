@@ -40,6 +40,8 @@ def describe_capacities(
     capacities = []
     if replies:
         capacities += _of_nodes(spec.initial_settings, list(replies.values()))
+    if spec.shares_data:  # the nodes still store the records of services, but their streams are out of use
+        capacities = [capacity for capacity in capacities if not capacity.name.startswith("stream")]
     if router is not None:
         capacities.append(Capacity("queued_tasks", "queue_max", router.queued, spec.settings.queue_max))
     return capacities

@@ -15,11 +15,22 @@ from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
+from zcluster.status.shared_data import explain_shared_data
 from zcluster.system.deployments import GATEWAY, JOBS
 from zcluster.text import engine_words as words
 
 DATA_PROBLEMS: Final = frozenset(
-    {"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full", "capacity_reached"}
+    {
+        "segments_lost",
+        "segments_unwritten",
+        "disk_low",
+        "quota_reached",
+        "streams_full",
+        "capacity_reached",
+        "etcd_unusable",
+        "etcd_full",
+        "nats_unusable",
+    }
 )
 """The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
 DATA_LOST: Final = "DataLost"
@@ -328,10 +339,11 @@ def _explain_outdated(status: Status) -> Findings:
 
 # -- the data ---------------------------------------------------------------------------------------------------------
 def _explain_data(status: Status) -> Findings:
-    """Return the problems of the capacities and the stream segments, and their fixes."""
+    """Return the problems of the capacities, the stream segments and the shared data, and their fixes."""
     problems, fixes = explain_capacities(status)
     segment_problems, segment_fixes = _explain_segments(status)
-    return problems + segment_problems, fixes + segment_fixes
+    shared_problems, shared_fixes = explain_shared_data(status.shared_data)
+    return problems + segment_problems + shared_problems, fixes + segment_fixes + shared_fixes
 
 
 def _explain_segments(status: Status) -> Findings:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -146,7 +147,11 @@ def services(client: Client, timeout: float) -> list[ServiceInfo]:
     from zcluster.services.overview import describe_services
     from zcluster.system.deployments import read_inactive
 
-    infos = describe_services(client.kv, timeout)
+    if client.spec.shares_data:  # services stay on their host
+        with closing(client.service_backend.open_store()) as kv:
+            infos = describe_services(kv, timeout)
+    else:
+        infos = describe_services(client.kv, timeout)
     inactive = {deployment.module for deployment in read_inactive(client.spec.path)}
     if not inactive:
         return infos

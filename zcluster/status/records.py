@@ -11,6 +11,7 @@ from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
 from zcluster.status.replies import Change, Durations, GatewayProcess, JobRunner, NodeReply, RouterReply
+from zcluster.status.shared_data import SharedData
 from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
@@ -283,6 +284,7 @@ class Status(Struct, kw_only=True):
         draining: the nodes that are no longer members, and only finish their tasks.
         router: None if the router did not answer.
         job_queues: None if the store did not answer or was not asked.
+        shared_data: None unless the cluster runs, and keeps its data in etcd and NATS.
         outdated: process -> version, for those that a release before `installed_version` started.
         verified: the latest comparison of the replicas' states.
         problems, fix: `problem_details` and `fix_details` as sentences.
@@ -325,6 +327,7 @@ class Status(Struct, kw_only=True):
     installed_version: str | None = None
     outdated: dict[str, str] = {}
     capacities: list[Capacity] = []
+    shared_data: SharedData | None = None
     due_restarts: list[DueSetting] = []
     directory: str
     ephemeral: bool = False
@@ -344,6 +347,13 @@ class Status(Struct, kw_only=True):
     def replies(self) -> dict[str, NodeReply]:
         """The replies of the nodes that answered, by name."""
         return {node.name: node.reply for node in self.nodes if node.reply is not None}
+
+    @property
+    def stream_count(self) -> int:
+        """The number of streams, or 0 if the system that holds them did not answer."""
+        if self.shared_data is not None:
+            return self.shared_data.stream_count or 0
+        return max((reply.streams for reply in self.replies.values()), default=0)
 
     @property
     def registered_workers(self) -> int:

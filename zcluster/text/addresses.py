@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 HIDDEN: Final = "***"
@@ -24,3 +25,25 @@ def hide_secrets(address: str) -> str:
         if found["odd"]:  # it belongs to no IPv6 host, port or known option
             return scheme + login + rest[: found.end()] + HIDDEN
     return scheme + login + rest
+
+
+def resembles_address(text: str) -> bool:
+    """Return whether a text is an address, or a mistyped one that may have a login.
+
+    >>> [resembles_address(text) for text in ("etcd://one", "nats//token@one", "root:se/cret@one", "/home/a@b/blue")]
+    [True, True, True, False]
+    """
+    return "://" in text or re.match(r"(?s)([^/]*:|\w+//|etcd\W|nats\W).*@", text) is not None
+
+
+def hide_secrets_in(message: str, words: Iterable[str]) -> str:
+    """Hide the logins of the addresses among `words` in a message that may quote them, also as paths.
+
+    >>> hide_secrets_in("cannot open /srv/etcd:/root:secret@one", ["check", "etcd://root:secret@one"])
+    'cannot open /srv/etcd:/***@one'
+    """
+    for word in words:
+        if found := re.search(r"(?s)(?::/|etcd\W|nats\W)/*(.+@)", word):
+            for quoted in (found[1], repr(found[1])[1:-1]):
+                message = message.replace(quoted, f"{HIDDEN}@")
+    return message

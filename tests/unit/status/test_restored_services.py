@@ -19,5 +19,5 @@ def test_a_service_of_an_inactive_module_counts_only_with_replicas_here(
     monkeypatch.setattr("zcluster.services.overview.describe_services", lambda *_: [restored, served_here, deployed])
     monkeypatch.setattr("zcluster.system.deployments.read_inactive", lambda _: [SimpleNamespace(module="shop")])
     monkeypatch.setattr(overview, "actors", lambda _: [SimpleNamespace(pid=22)])
-    client = SimpleNamespace(kv=None, spec=SimpleNamespace(path=tmp_path))
+    client = SimpleNamespace(kv=None, spec=SimpleNamespace(path=tmp_path, shares_data=False))
     assert overview.services(client, 1) == [served_here, deployed]

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from zcluster.adapters.hosts import host_and_port
+from zcluster.adapters.hosts import check_login, host_and_port
 from zcluster.errors import InvalidInput
 
 PORT: Final = 2379
@@ -43,6 +43,9 @@ class EtcdAddress(NamedTuple):
     def shown(self) -> str:
         return ",".join(self.targets)
 
+    def __repr__(self) -> str:
+        return f"<etcd at {self.shown}>"
+
     def credentials(self) -> Any:
         """Return gRPC's TLS credentials, or None for an unencrypted connection.
 
@@ -71,6 +74,7 @@ def parse(text: str) -> EtcdAddress:
     >>> parse("etcd://one:1,two").targets
     ('one:1', 'two:2379')
     """
+    check_login(text, "/?")
     rest, _, query = text.partition("://")[2].partition("?")  # `urlsplit` refuses an IPv6 host in a list of hosts
     location, _, path = rest.partition("/")
     login, _, hosts = location.rpartition("@")

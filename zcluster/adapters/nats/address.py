@@ -7,7 +7,7 @@ import ssl
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from zcluster.adapters.hosts import host_and_port
+from zcluster.adapters.hosts import check_login, host_and_port
 from zcluster.errors import InvalidInput
 
 PORT: Final = 4222
@@ -33,6 +33,9 @@ class NatsAddress(NamedTuple):
     @property
     def shown(self) -> str:
         return ",".join(self.targets)
+
+    def __repr__(self) -> str:
+        return f"<NATS at {self.shown}>"
 
     def connect_options(self) -> dict[str, Any]:
         """Return the arguments of nats-py's `connect`.
@@ -63,6 +66,7 @@ def parse(text: object) -> NatsAddress:
     """
     if not isinstance(text, str) or not text.startswith("nats://"):
         raise InvalidInput(f"streams= takes the address of NATS, such as {EXAMPLE}")
+    check_login(text, "?")
     rest, _, query = text.removeprefix("nats://").partition("?")
     login, _, hosts = rest.rstrip("/").rpartition("@")
     targets = tuple(host_and_port(host.strip(), PORT, EXAMPLE) for host in hosts.split(",") if host.strip())

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from zcluster import platform
+from zcluster.text.addresses import hide_secrets, hide_secrets_in
 from zcluster.text.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
@@ -78,6 +79,8 @@ class App:
 
     def __init__(self) -> None:
         self.cluster_given: str | None = None
+        self.streams_given: str | None = None
+        self.arguments: list[str] = []
         self.json = False
         self.quiet = False
         self.verbose = 0
@@ -91,7 +94,7 @@ class App:
         self.outcome = 0
         """The exit code of a command that has its answer: it counts also if the reader leaves before all is written."""
         self.connected_to: Cluster | None = None
-        """The cluster of the latest `connect`."""
+        """The cluster of the latest `connect`, if its own nodes hold the data."""
         self._drawn = False
         self._notice: Timer | None = None
 
@@ -105,6 +108,27 @@ class App:
         return os.environ.get("ZCLUSTER_DIRECTORY") or os.environ.get("ZCLUSTER_NAME") or "default"
 
     @property
+    def has_address(self) -> bool:
+        """Whether `name` is the address of etcd, which the commands for data take in place of a cluster."""
+        return self.name.startswith("etcd://")
+
+    @property
+    def shown_name(self) -> str:
+        """`name` without a password."""
+        return hide_secrets(self.name) if self.has_address else self.name
+
+    @property
+    def streams(self) -> str | None:
+        """The address of NATS: that of --streams, or beside an address of etcd, that of ZCLUSTER_STREAMS."""
+        if self.streams_given is None and self.has_address:
+            return os.environ.get("ZCLUSTER_STREAMS") or None
+        return self.streams_given
+
+    def without_secrets(self, message: str) -> str:
+        """Hide the passwords in a message that may quote any argument, such as an address in the wrong place."""
+        return hide_secrets_in(message, [*self.arguments, self.name])
+
+    @property
     def program(self) -> str:
         """Return the command that starts zcluster, for advice that can be pasted."""
         from zcluster.config import program
@@ -115,7 +139,7 @@ class App:
     def command(self) -> str:
         """Return `program`, followed by -c NAME if that is needed to select this cluster."""
         needed = self.name != "default" and os.environ.get("ZCLUSTER_NAME") != self.name
-        return f"{self.program} -c {shlex.quote(self.name)}" if needed else self.program
+        return f"{self.program} -c {shlex.quote(self.shown_name)}" if needed else self.program
 
     def cluster(self) -> Cluster:
         """A handle on the chosen cluster, which may be stopped.
@@ -160,17 +184,29 @@ class App:
         return cluster
 
     def connect(self, waits_for: str = "", *, workers: bool = False) -> Client:
-        """A client of the chosen cluster.
+        """A client of the chosen cluster or address.
 
         Raises:
             NotRunning: The cluster does not exist or is not running.
             Conflict: If `workers` are needed and it has none.
         """
+        if self.has_address and not workers:
+            from zcluster.api import connect
+
+            self.notice(f"   waiting for {waits_for or self.shown_name} …")
+            return connect(self.name, streams=self.streams)
         cluster = self.running_cluster(waits_for)
+        self.check_streams()
         if workers:
             self.require_workers(cluster, "tasks")
-        self.connected_to = cluster
+        if not cluster.spec.shares_data:
+            self.connected_to = cluster
         return cluster.connect()
+
+    def check_streams(self) -> None:
+        """Raise a usage error if --streams was given without an address of etcd."""
+        if self.streams_given is not None and not self.has_address:
+            raise click.UsageError("--streams goes with -c etcd://…, or with `up --kv`")
 
     def require_workers(self, cluster: Cluster, work: str) -> None:
         """Raise `Conflict` if the cluster has no workers to run `work`."""

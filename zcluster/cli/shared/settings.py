@@ -218,7 +218,7 @@ def warn_of_unused(app: App, found: Mapping[str, Sourced] | None = None, overrid
     try:
         found = gather({}) if found is None else found
     except InvalidInput as error:
-        _warn(app, f"{error}; the cluster keeps its settings")
+        app.warn(f"{error}; the cluster keeps its settings")
         return []
     unused = [name for name, sourced in found.items() if name not in overridden and sourced.value != current[name]]
     for name in unused:
@@ -227,7 +227,7 @@ def warn_of_unused(app: App, found: Mapping[str, Sourced] | None = None, overrid
         if name in NEVER:
             advice = f"That cannot change, because {NEVER[name]}"
         difference = f"{name} = {as_toml(value)} in {origin} is not used: the cluster has {as_toml(current[name])}"
-        _warn(app, f"{difference}. {advice}")
+        app.warn(f"{difference}. {advice}")
     return unused
 
 
@@ -239,7 +239,7 @@ def warn_of_misspelt_variables(app: App) -> None:
             from difflib import get_close_matches
 
             for close in get_close_matches(variable[len("ZCLUSTER_") :].lower(), _kinds(), n=1, cutoff=0.8):
-                _warn(app, f"the variable {variable} is not a setting; did you mean ZCLUSTER_{close.upper()}?")
+                app.warn(f"the variable {variable} is not a setting; did you mean ZCLUSTER_{close.upper()}?")
 
 
 def cluster_settings(app: App) -> dict[str, Any]:
@@ -248,11 +248,6 @@ def cluster_settings(app: App) -> dict[str, Any]:
         return msgspec.structs.asdict(load_spec(find_directory(app.name)).settings)
     except (Error, OSError):
         return {}
-
-
-def _warn(app: App, text: str) -> None:
-    app.clear_transient()
-    app.tell(f"warning: {text}\n")
 
 
 def as_toml(value: Any) -> str:

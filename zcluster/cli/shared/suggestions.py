@@ -12,6 +12,8 @@ from typing import Final
 
 import click
 
+from zcluster.text.addresses import hide_secrets_in
+
 _NEGATIVE_NUMBER: Final = re.compile(r"-(\d[\d_]*\.?\d*|\.\d+)(e[-+]?\d+)?|-inf(inity)?", re.IGNORECASE)
 _DASHES: Final = "-\u2010\u2011\u2012\u2013\u2014\u2212"
 """Word processors and web pages turn `--` into one of these."""
@@ -82,6 +84,7 @@ def unknown_command(word: str, commands: Collection[str]) -> str:
 
 
 def _shortened(word: str) -> str:
+    word = hide_secrets_in(word, [word])
     if len(word) <= _SHOWN_MAX:
         return word
     return word[:_SHOWN_MAX] + "…"
