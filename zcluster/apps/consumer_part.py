@@ -34,7 +34,7 @@ from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec
 from zcluster.coordination import steps
 from zcluster.coordination.steps import is_outage
-from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported
+from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotRunning, NotSupported
 from zcluster.jobs import host as job_host
 from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
 from zcluster.platform.clock import monotonic
@@ -153,7 +153,7 @@ class ConsumerPart(Part):
         try:
             group = self._host.client.stream(consumer.stream).group(consumer.group).info()
         except Error as error:
-            if is_outage(error):
+            if is_outage(error) or isinstance(error, NotRunning):
                 return
             raise
         if group.members and len(group.partitions) != wanted:

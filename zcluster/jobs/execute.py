@@ -30,6 +30,7 @@ from zcluster.jobs import (
     hooks,
     logs,
     messages,
+    outages,
     output,
     parameters,
     rate,
@@ -43,10 +44,10 @@ from zcluster.jobs.hooks import Hooks
 from zcluster.jobs.journal import LOGGER, Ending, Halt, Journal, Replaced, Suspend, patiently
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
-from zcluster.jobs.retries import outcome_of
+from zcluster.jobs.retries import RETRY_AFTER, outcome_of
 from zcluster.jobs.run import Run, current
 from zcluster.jobs.spans import note_report, run_span
-from zcluster.jobs.transitions import FRESH_CLAIM, Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.transitions import FRESH_CLAIM, Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import NAME_ATTRIBUTE
@@ -402,6 +403,9 @@ class JobTask:
             journal.fallbacks.note_failure(error)
         if journal.ending is not None:
             return self._ended(journal, journal.ending)
+        if self._spec.rerun and outages.is_from_outage(error, journal.connect):
+            LOGGER.warning("job %r runs again after an outage, and has used no retry: %s", journal.id, error)
+            return Deferred(RETRY_AFTER, describe(error).error)
         skipped = stacks.count_callers(error)
         outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
         return logs.report_exception(journal, error, outcome, self._spec.retries)

@@ -469,6 +469,8 @@ class Member:
             return
         ttl = min(2 * seconds, TTL_GROWTH_MAX * self._ttl, TTL_MS_MAX / 1000)
         if ttl > self._ttl:
+            if self._ttl % 1 == 0:  # etcd takes only whole seconds
+                ttl = math.ceil(ttl)
             message = "%s: a batch of %.1f s has outlasted this member's lease, so its ttl is now %.1f s"
             LOGGER.warning(message, self._keys, seconds, ttl)
             self._ttl = ttl

@@ -1,0 +1,35 @@
+"""Whether a job has raised an exception only because etcd or NATS was absent. That uses none of its `retries`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+from zcluster.errors import Error, NoQuorum, NotRunning, Timeout, Unknown
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+
+PROBE_S: Final = 1.0
+PROBED_NAME: Final = "zcluster-probe"
+_SYMPTOMS: Final = (NoQuorum, Unknown, Timeout, NotRunning)
+
+
+def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
+    """Judge the exception of a job. On a cluster with its own data, every exception is the job's failure.
+
+    `Timeout` and `NotRunning` have other causes too, so they count only while the store or the streams do not answer.
+    """
+    if not isinstance(error, _SYMPTOMS):
+        return False
+    try:
+        client = connect()
+        if client.systems.store.spec is not None:
+            return False
+        if isinstance(error, NoQuorum | Unknown):
+            return True
+        client.kv.get(PROBED_NAME, timeout=PROBE_S)
+        client.stream(PROBED_NAME).info(timeout=PROBE_S)
+    except Error as probe_error:
+        return isinstance(probe_error, _SYMPTOMS)
+    return False
