@@ -13,7 +13,7 @@ Read in this order:
     transitions   the ways in which a job's record changes
     backlog       the jobs of a queue in memory: which could start, and which are due for deletion. Pure
     scheduler     the decisions of a job runner: what to write, start and stop. Pure, like its parts: `workload`
-                  (its own runs), `timetable` (schedules), `sweeper` (deletions) and `figures`
+                  (its own runs), `timetable` (schedules), `sweeper` (deletions), `sharing` (hosts) and `figures`
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
     scout         a job runner's work beyond its queues: it stores its `declarations`, and finds jobs for `adoption`.
                   `neighbours` and `board` keep limits and pauses across queues

@@ -124,7 +124,7 @@ class AsyncJobs(BaseJobs["AsyncClient"]):
         kv = self._client.kv
         handles = await run_async(
             kv,
-            enqueueing.enqueue_many(function, arguments, self._options, kv.backend.current_settings(), self._directory),
+            enqueueing.enqueue_many(function, arguments, self._options, kv.backend, self._directory),
         )
         return [AsyncJob(self._client, handle) for handle in handles]
 

@@ -44,6 +44,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
         delayed: it waits for a time or a signal.
         offered: it is in a heap of ready jobs.
         overdue: a countdown has brought on its expiry or its deletion.
+        ready_at: when it was first offered.
     """
 
     id: str
@@ -55,6 +56,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     delayed: bool = False
     offered: bool = False
     overdue: bool = False
+    ready_at: int = 0
 
     def __lt__(self, other: Entry) -> bool:
         return False  # versions of one job may have the same rank in a heap
@@ -495,6 +497,7 @@ class Backlog:
         """Make a job ready if nothing holds it back. This also puts back a popped job that was not claimed."""
         if entry.current and not entry.offered and self._can_start(entry):
             entry.offered = True
+            entry.ready_at = entry.ready_at or self.now
             self._ready[entry.record.function].push(-entry.record.priority, entry.place, entry)
 
     def withhold(self, functions: set[str]) -> None:

@@ -270,7 +270,7 @@ class Jobs(BaseJobs["Client"]):
         kv = self._client.kv
         handles = run(
             kv,
-            enqueueing.enqueue_many(function, arguments, self._options, kv.backend.current_settings(), self._directory),
+            enqueueing.enqueue_many(function, arguments, self._options, kv.backend, self._directory),
         )
         return [Job(self._client, handle) for handle in handles]
 

@@ -11,9 +11,9 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
+from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
 from zcluster.client.shield import run_users_code
-from zcluster.config import Settings
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import (
     Conflict,
@@ -193,7 +193,7 @@ def taken_warning(job: NewJob, holder: JobRecord | None) -> str:
 
 
 def enqueue_many(
-    function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, settings: Settings, directory: str
+    function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, backend: BaseBackend, directory: str
 ) -> Steps[list[Handle]]:
     """Enqueue a job for each tuple of arguments, and return their handles.
 
@@ -204,8 +204,8 @@ def enqueue_many(
         raise InvalidInput("one id cannot name many jobs; enqueue them one by one, or in a transaction")
     if chosen.unique:
         raise InvalidInput("one `unique` text stands for one job; enqueue them one by one")
+    settings = backend.current_settings()
     template = yield from template_for(function, chosen, settings.value_bytes_max)
-    operations_max = settings.transaction_ops_max if directory else records.ADAPTER_OPERATIONS_MAX
     made = (_make(template, args) for args in arguments)
     jobs: Iterator[NewJob] = iter(partial(run_users_code, next, made, None), None)
     if chosen.transaction is not None:
@@ -217,7 +217,7 @@ def enqueue_many(
             total = len(arguments)
             for args in islice(arguments, len(part), None):
                 run_users_code(_make, template, args)
-        ids = yield from _store_all(part, jobs, total, operations_max)
+        ids = yield from _store_all(part, jobs, total, room.operations_max(backend))
     return [Handle(template.queue, job_id, directory, template.result_signature) for job_id in ids]
 
 

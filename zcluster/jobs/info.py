@@ -130,6 +130,7 @@ class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         state: "standby" if other job runners run all of its functions; "draining" if it only finishes its jobs.
         outdated: it is of a release that ignores pauses and stored schedules.
+        local: False if it belongs to another of the hosts that share the store.
     """
 
     id: str
@@ -140,6 +141,7 @@ class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
     started_at: float
     state: Literal["active", "standby", "draining"]
     outdated: bool = False
+    local: bool = True
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):

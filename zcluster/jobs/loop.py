@@ -77,6 +77,7 @@ RETRY_S: Final = 0.1
 LIST_TIMEOUT_S: Final = 120.0
 WARNING_INTERVAL_S: Final = 30.0
 OUTAGES: Final = (Timeout, NoQuorum, Unknown, Busy, LeaseExpired, NotRunning)
+CUT_OFF: Final = "the host was cut off from the store"
 WATCH_ERRORS: Final = (Compacted, *OUTAGES)
 
 
@@ -142,12 +143,14 @@ class QueueLoop:
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
         self._alone: set[str] = set()  # jobs whose next run gets a new process, to find out whether they are to blame
+        self._repeatable: dict[str, TaskFuture[bytes]] = {}  # the runs that another host would start again
+        self._cut_off: set[TaskFuture[bytes]] = set()  # those that were stopped for that reason
         self._lease: Lease | None = None
         self._watch: InboxWatch | None = None
         self._after_sync: list[Callable[[], None]] = []
         self._idle_waiters: list[threading.Event] = []
         self._commits_at_sync = -1
-        self._owned: list[str] = []
+        self._claimable: list[str] = []
         self._workers_at = self._warn_at = self._poll_until = 0.0
         self._interrupting = self._abandoned = False
         board.join(scheduler.keys.queue, self._wake)
@@ -316,6 +319,7 @@ class QueueLoop:
             self._watch.ask()
         if self._lease is None or not self._lease.alive:
             self._lease = kv.lease(LEASE_S)
+            self._lease.on_lost(self._stop_if_cut_off)
         self._commits_at_sync = self.commits
         try:
             kv.put(scheduler.key, scheduler.register(), lease=self._lease)
@@ -325,6 +329,17 @@ class QueueLoop:
         except LimitReached:
             self._make_room()
             raise
+
+    def _stop_if_cut_off(self) -> None:
+        """Without a lease, stop the runs that another host may take over. For any thread: the loop may be blocked."""
+        lease = self._lease
+        if lease is not None and lease.alive:
+            return
+        futures = list(self._repeatable.values())
+        if futures:
+            self._cut_off.update(futures)
+            LOGGER.warning("queue %r: stopping the running jobs: %s", self._scheduler.keys.queue, CUT_OFF)
+            _cancel(futures, running=True)
 
     def _make_room(self) -> None:
         """In a full store, delete the keys of dead job runners, so that this one's fits."""
@@ -393,9 +408,9 @@ class QueueLoop:
     def _observe(self) -> float:
         """Tell the scheduler the facts that the watch does not bring. Return the seconds until the next look."""
         scheduler, presence = self._scheduler, self._presence
-        if scheduler.owned != self._owned:
-            self._owned = scheduler.owned
-            LOGGER.info("queue %r: running %s", scheduler.keys.queue, ", ".join(self._owned) or "no new jobs")
+        if scheduler.claimable != self._claimable:
+            self._claimable = scheduler.claimable
+            LOGGER.info("queue %r: running %s", scheduler.keys.queue, ", ".join(self._claimable) or "no new jobs")
         if monotonic() >= self._workers_at:
             self._workers_at = monotonic() + 2 * SLEEP_MAX_S
             scheduler.workers = max(1, self._count_workers())
@@ -430,8 +445,10 @@ class QueueLoop:
     def _dead_runners(self) -> list[str]:
         """Return the ids of the other job runners whose mark of presence is gone, which proves their death."""
         presence, scheduler = self._presence, self._scheduler
-        others = (name for name, record in scheduler.runners.items() if record.present and name != scheduler.id)
-        return [name for name in others if presence is not None and not presence.is_set(runner_mark(name))]
+        if presence is None:
+            return []
+        runners = scheduler.runners.items()
+        return [name for name, record in runners if name != scheduler.id and presence.proves_dead(name, record)]
 
     def _exists(self, parent: Parent) -> bool:
         """Return whether a child's parent is still in the store. An unreadable record counts as the parent."""
@@ -451,6 +468,8 @@ class QueueLoop:
             self._poll_until = monotonic() + TASK_POLL_FOR_S
             del submitted[:-1]
         self._add_callbacks(submitted)
+        if start:  # the lease may have ended meanwhile
+            self._stop_if_cut_off()
         if start and self._interrupting:  # `interrupt` may have missed them
             stop = list(self._futures)
         for job_ids, running in ((stop, True), (recall, False)):
@@ -467,6 +486,8 @@ class QueueLoop:
                 futures = launcher.submit_alone(claims) if is_alone else launcher.submit(claims)
                 for (job_id, _), future in zip(claims, futures, strict=True):
                     self._futures[job_id] = future
+                    if self._scheduler.site and launcher.spec.rerun:
+                        self._repeatable[job_id] = future
         except Exception as error:
             if _is_client_closed(error):
                 raise
@@ -503,7 +524,9 @@ class QueueLoop:
         except BaseException as error:
             if _is_client_closed(error):
                 raise
-            outcome = self._explain(entry, error)
+            outcome = Lost(CUT_OFF, charged=False) if future in self._cut_off else self._explain(entry, error)
+        self._repeatable.pop(entry.id, None)
+        self._cut_off.discard(future)
         if self._alone and not isinstance(outcome, Lost | NotStarted):
             self._alone.discard(entry.id)
         self._scheduler.finished(entry.id, outcome, duration)

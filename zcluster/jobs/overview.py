@@ -19,7 +19,7 @@ from zcluster.coordination.trend import Reading
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.info import FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
-from zcluster.jobs.presence import Presence, runner_mark
+from zcluster.jobs.presence import Presence, site_of
 from zcluster.jobs.records import (
     ENDED,
     FORMAT,
@@ -82,7 +82,7 @@ def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecor
     for key, value in stored.items():
         runner_id = key[len(keys.runners) :]
         record = records.RUNNER.try_read(value)
-        if record is not None and (presence is None or not record.present or presence.is_set(runner_mark(runner_id))):
+        if record is not None and (presence is None or not presence.proves_dead(runner_id, record)):
             runners.append((record.started, runner_id, record))
     return {runner_id: record for _, runner_id, record in sorted(runners)}
 
@@ -213,7 +213,7 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         functions=summary.functions,
         delayed=summary.delayed,
         oldest_due_at=seconds(summary.oldest_due),
-        runners=_runner_infos(runners),
+        runners=_runner_infos(runners, directory),
         schedules=schedules,
         undeployed_schedules=undeployed_schedules,
         undeployed=undeployed,
@@ -295,9 +295,9 @@ def _due_since(record: JobRecord) -> int:
     return max(record.queued, record.due, record.started + record.duration)
 
 
-def _runner_infos(runners: Runners) -> list[RunnerInfo]:
+def _runner_infos(runners: Runners, directory: str) -> list[RunnerInfo]:
     infos = []
-    active = set(records.owners(runners).values())
+    active = {runner_id for ids in records.claimants(runners).values() for runner_id in ids}
     for runner_id, record in runners.items():
         state: Literal["active", "standby", "draining"]
         if record.draining:
@@ -316,6 +316,7 @@ def _runner_infos(runners: Runners) -> list[RunnerInfo]:
                 started_at=record.started / SECOND,
                 state=state,
                 outdated=record.level < records.LEVEL,
+                local=not record.site or (bool(directory) and record.site == site_of(directory)),
             )
         )
     return infos

@@ -5,15 +5,21 @@ the machine restarts, and a copy of the directory has none. A forked child would
 
 A run sets its mark and then looks for its job runner's. A successor sees that the job runner's mark is gone, and then
 looks for the run's. So either the run does not start, or the successor waits for its end.
+
+Marks prove nothing about another host. So where hosts share a store, a job runner's record names its *site*.
 """
 
 from __future__ import annotations
 
+import os
+import socket
 import weakref
 from hashlib import blake2b
 from typing import Final
 
 from zcluster import platform
+from zcluster.jobs.records import RunnerRecord
+from zcluster.system.process import boot_id
 from zcluster.transport import liveness
 
 
@@ -27,10 +33,18 @@ def run_mark(runner: str, job_key: str) -> int:
     return runner_mark(f"{runner} {job_key}")
 
 
+def site_of(directory: str) -> str:
+    """Return a name for this directory in this running kernel. Host names, paths and copied files may be equal."""
+    status = os.stat(directory)
+    identity = (boot_id(), socket.gethostname(), status.st_dev, status.st_ino)
+    return blake2b(repr(identity).encode(), digest_size=8).hexdigest()
+
+
 class Presence:
     """One holder of marks. It does not see its own marks, but those of other holders in the same process."""
 
-    def __init__(self, marks: platform.Marks) -> None:
+    def __init__(self, marks: platform.Marks, site: str) -> None:
+        self.site = site
         self._marks = marks
         weakref.finalize(self, marks.close).atexit = False
         _holders.add(self)
@@ -39,7 +53,8 @@ class Presence:
     def open(cls, directory: str) -> Presence | None:
         """Return a holder, or None if the directory cannot be locked."""
         try:
-            presence = cls(platform.Marks(directory))
+            site = site_of(directory)
+            presence = cls(platform.Marks(directory), site)
         except OSError:
             return None
         try:
@@ -58,6 +73,11 @@ class Presence:
     def is_set(self, mark: int) -> bool:
         """Return whether another holder has this mark."""
         return self._marks.is_set(mark)
+
+    def proves_dead(self, runner_id: str, record: RunnerRecord) -> bool:
+        """Return whether another job runner has held its mark in this directory, and no longer does."""
+        is_local = record.present or record.site == self.site
+        return is_local and not self.is_set(runner_mark(runner_id))
 
 
 _holders: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()

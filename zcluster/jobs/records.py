@@ -10,6 +10,7 @@
                         summary              SummaryRecord
                         turn                 changes with every claim that a limit or a key depends on
                         turn/FUNCTION        the same for a limit across queues; see `neighbours`
+                        turn-BUCKET          the same for some of the keys, on several hosts; see `sharing`
     zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
     zcluster/job-unique/QUEUE/TEXT           the REF of the job that was enqueued with `unique=TEXT`, until it ends
     zcluster/job-functions/FUNCTION          Declaration
@@ -185,13 +186,15 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         started: decides among job runners that have the same function; see `owners`.
         functions: name -> the queue and the priority that the function's definition gives.
-        present: it holds a mark that proves it alive; see `presence`.
+        present: it holds a mark that proves it alive, in the directory of the store's cluster; see `presence`.
         serial: differs in each registration, and has a fixed size so that a full store accepts the next one.
         imported: those of its functions that are defined outside its modules.
         hidden: those of its functions that have `hide_arguments`.
         level: see LEVEL.
         limited: those of its functions that have `concurrency`.
         adopts: the functions that it may run as a guest in this queue; see `adoption`. A guest has no `functions`.
+        paced: those of its functions that have a `rate`.
+        site: names its host's cluster if the store is elsewhere; see `presence.site_of`. Empty on Dask and Ray.
     """
 
     format: int
@@ -208,6 +211,8 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     level: int = 0
     limited: frozenset[str] = frozenset()
     adopts: frozenset[str] = frozenset()
+    paced: frozenset[str] = frozenset()
+    site: str = ""
 
 
 class Declaration(msgspec.Struct, frozen=True, array_like=True):
@@ -251,6 +256,28 @@ def _owners_among(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
             else:
                 definers.setdefault(function, runner_id)
     return importers | definers
+
+
+def claimants(runners: Mapping[str, RunnerRecord]) -> dict[str, list[str]]:
+    """Return the ids of the job runners that claim each function's jobs.
+
+    Those are its owner, and the job runners that would own it on the other sites. The owner stays alone if it limits
+    the function. It is not joined by one that has a limit, or a lesser right as a guest or an importer.
+    """
+    found = {function: [owner] for function, owner in owners(runners).items()}
+    for site in sorted({record.site for record in runners.values()}):
+        local = {runner_id: record for runner_id, record in runners.items() if record.site == site}
+        for function, runner_id in owners(local).items():
+            owner = found[function][0]
+            if runner_id != owner and _can_share(function, runners[owner], runners[runner_id]):
+                found[function].append(runner_id)
+    return found
+
+
+def _can_share(function: str, owner: RunnerRecord, other: RunnerRecord) -> bool:
+    if any(not one.site or function in one.limited or function in one.paced for one in (owner, other)):
+        return False
+    return bool(owner.adopts) == bool(other.adopts) and (function in owner.imported) == (function in other.imported)
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -23,8 +23,8 @@ from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.launch import Fork, Launcher, Launchers
 from zcluster.jobs.loop import QueueLoop
-from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
+from zcluster.jobs.presence import Presence, runner_mark, site_of
+from zcluster.jobs.records import FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
 from zcluster.jobs.scout import Scout
 from zcluster.jobs.values import parameter_names
@@ -128,6 +128,7 @@ class JobRunner:
         self.ready = threading.Event()
         self._client = client
         self._spec: ClusterSpec | None = client.systems.tasks.spec
+        self._store_spec: ClusterSpec | None = client.systems.store.spec
         self._workers = 1
         if self._spec is not None:
             require_workers(self._spec)
@@ -140,6 +141,9 @@ class JobRunner:
             self._presence = Presence.open(self._spec.directory)
             if self._presence is not None:
                 directory = self._spec.directory
+        self._site = ""
+        if self._spec is not None and self._store_spec is None:  # other hosts may use the same store
+            self._site = site_of(self._spec.directory)
         provided = {name: (module, name) for name, module in code.hooks.items()}
         self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
         self._queue_launchers: dict[str, dict[str, Launcher]] = {}  # a guest that returns reuses them
@@ -178,17 +182,16 @@ class JobRunner:
             socket.gethostname(),
             tuple(code.modules),
             {spec.name: (spec.queue, spec.priority) for spec in specs.values()},
-            present=self._presence is not None,
+            present=self._presence is not None and not self._site,
+            site=self._site,
             imported=frozenset(specs.keys() - code.own),
         )
         if name not in self.queues:
             identity = replace(identity, functions={}, adopts=adopts)
         if self._spec is None:
             specs = {function: _for_adapter(spec) for function, spec in specs.items()}
-            operations_max = ADAPTER_OPERATIONS_MAX
             attempts_max = Settings().attempts_max
         else:
-            operations_max = self._spec.settings.transaction_ops_max
             attempts_max = self._spec.settings.attempts_max
         scheduler = Scheduler(
             name,
@@ -196,7 +199,7 @@ class JobRunner:
             identity,
             {spec.name: Deployed.of(spec, name) for spec in specs.values()},
             workers=1,
-            operations_max=operations_max,
+            operations_max=room.operations_max(self._client.kv.backend),
             attempts_max=attempts_max,
             skip_delays=skip_delays,
         )
@@ -225,9 +228,9 @@ class JobRunner:
         for loop in self._loops:
             self._start_loop(loop)
         threading.Thread(target=self._run_scout, name="zcluster-jobs-scout", daemon=True).start()
-        if self._spec is not None:
+        if self._store_spec is not None:
             threading.Thread(
-                target=self._watch_fill, args=(self._spec,), name="zcluster-jobs-room", daemon=True
+                target=self._watch_fill, args=(self._store_spec,), name="zcluster-jobs-room", daemon=True
             ).start()
         while alive:
             try:

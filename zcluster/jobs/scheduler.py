@@ -17,6 +17,8 @@ Rules:
   * Limits and keys are computed from the records, so they count the runs of all job runners. A claim that depends on
     them also swaps the queue's `turn` key, so it fails if the scheduler has missed another such claim.
   * `concurrency` and pauses also reach across queues; see `neighbours`.
+  * Hosts that share a store also share the claims of a function without limits; see `sharing`. Its owner alone keeps
+    its schedules and cancels its expired jobs.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.neighbours import Neighbours, QueueView, Usage
 from zcluster.jobs.records import JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.schedule import CLOCK_TOLERANCE, NEVER, Schedule
+from zcluster.jobs.sharing import ABSTENTION, Peers, bucket_of
 from zcluster.jobs.sweeper import Sweeper
 from zcluster.jobs.timetable import Declared, Timetable
 from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Suspended, Write
@@ -81,7 +84,7 @@ class Batch:
     Attributes:
         popped, expired: the jobs that left the backlog's ready and expiring jobs for it.
         turn, unpaused: the conditions of its claims.
-        conditions: further ones that concern other queues, by key.
+        conditions: further ones that concern other queues or hosts, by key.
     """
 
     def __init__(self, operations_max: int, writes_max: int, write_operations_max: int) -> None:
@@ -135,6 +138,8 @@ class Scheduler:
         registration: the value that the job runner's key must have; None if it must register again.
         runners: all job runners of the queue, by id.
         runs: this job runner's claims, by job id.
+        claimable: the functions whose jobs it claims: those that it owns, and those that it shares with their owner.
+        site: as in its record.
     """
 
     def __init__(
@@ -166,10 +171,15 @@ class Scheduler:
         self.runners: dict[str, RunnerRecord] = {}
         self.runs = self.workload.runs
         self.owned: list[str] = []
+        self.claimable: list[str] = []
+        self.site = identity.site
         self.is_senior = False
         hidden = frozenset(name for name, one in functions.items() if one.policy.hide_arguments)
         limited = frozenset(name for name, one in policies.items() if one.concurrency)
-        self._identity = replace(identity, hidden=hidden, level=records.LEVEL, limited=limited)
+        paced = frozenset(name for name, one in policies.items() if one.start_interval)
+        self._identity = replace(identity, hidden=hidden, level=records.LEVEL, limited=limited, paced=paced)
+        self._peers = Peers(runner_id, self.backlog)
+        self._sites = {identity.site}  # of all job runners
         self._limit_keepers: dict[str, str] = {}  # limited function -> its owner, if that one has a limit too
         self._neighbours = Neighbours({})
         self._homes = {name: one.home for name, one in functions.items() if one.home}
@@ -263,6 +273,8 @@ class Scheduler:
             if known is not None and known.value == value:
                 return
             record = records.JOB.try_read(value)
+        if self._peers.sharers:
+            self._peers.note_change(job_id, record)
         if value is None or record is None:
             self.backlog.remove(job_id)
         else:
@@ -285,6 +297,9 @@ class Scheduler:
         runners = self.runners | {self.id: self._identity}
         owners = records.owners(runners)
         self.owned = [function for function in self._functions if owners.get(function) == self.id]
+        self._peers.set_runners(runners)
+        self.claimable = list(dict.fromkeys([*self.owned, *sorted(self._peers.sharers)]))
+        self._sites = {one.site for one in runners.values()}
         self._limit_keepers = {name: owner for name, owner in owners.items() if name in runners[owner].limited}
         ages = [(one.started, name) for name, one in runners.items() if not one.draining]
         self.is_senior = not self.draining and min(ages) == (self._identity.started, self.id)
@@ -303,6 +318,7 @@ class Scheduler:
         if not self.draining:
             self._identity = replace(self._identity, draining=True)
             self.owned = []
+            self.claimable = []
             self.is_senior = False
             self.workload.drain()
             self.lose_sync()
@@ -351,7 +367,8 @@ class Scheduler:
 
     def orphan_ended(self, entry: Entry) -> None:
         """Note that the process of one of the `orphans` has ended, or that there is no way to tell."""
-        self._ended_orphans[entry.id] = entry
+        if not self.site or self._peers.has_stopped(entry.record.runner, self.backlog.now):
+            self._ended_orphans[entry.id] = entry
 
     def store_filled(self, fill: float, now: int) -> None:
         """Take the share of the store's quota that is in use."""
@@ -361,7 +378,7 @@ class Scheduler:
     # -- planning -----------------------------------------------------------------------------------------------------
     def plan(self, now: int) -> Batch | None:
         """Return the next transaction, if there is one. Answer with `committed`, `refused` or `rejected`."""
-        if not self.in_sync:
+        if not self.in_sync or self._is_catching_up():
             return None
         self.set_time(now)
         self.backlog.advance(now)
@@ -382,6 +399,10 @@ class Scheduler:
         if not batch.writes:
             return None
         return batch
+
+    def _is_catching_up(self) -> bool:
+        """Return whether the watch has yet to deliver the last transaction, and with it the peers' earlier claims."""
+        return bool(self._peers.sharers and self._echoes)
 
     def _keep_house(self, batch: Batch, now: int) -> None:
         """Summarize and sweep, in a part of the batch: neither these nor the claims may starve the other."""
@@ -477,13 +498,14 @@ class Scheduler:
         backlog = self.backlog
         while self._passed_over:
             backlog.offer(self._passed_over.pop())
+        self._peers.begin_round()
         if self.is_paused or len(self._refused) >= REFUSED_MAX:
             return
         firsts: list[tuple[Rank, Entry]] = []  # a heap with the next job of each function
         claimed: Counter[str] = Counter()
         lanes = self.workload.lanes
         room = self.workload.room(self.workers)
-        for function in self.owned:
+        for function in self.claimable:
             if room[lanes[function]] > 0:
                 self._push_first(firsts, function, 0, now)
         has_suspect = False
@@ -493,14 +515,16 @@ class Scheduler:
             policy = self._functions[record.function].policy
             if room[lanes[record.function]] <= 0:
                 continue
-            if self._neighbours.views and not batch.maybe_require(self._conditions_across_queues(record)):
+            is_left = self._peers.maybe_leave(entry, now)
+            has_conditions = not is_left and (self._neighbours.views or record.key)
+            if has_conditions and not batch.maybe_require(self._conditions(record)):
                 return
             backlog.pop_ready(entry)
             is_suspect = record.interruptions >= SUSPECT_INTERRUPTIONS
             has_suspect = has_suspect or (is_suspect and self._is_suspect_active())
             key = self.keys.jobs + entry.id
             is_expired = (record.expires or policy.expires) and backlog.begin_by(record) <= now
-            if entry.id in self.runs or key in self._refused or key in batch.keys or is_expired:
+            if is_left or entry.id in self.runs or key in self._refused or key in batch.keys or is_expired:
                 self._passed_over.append(entry)
             elif is_suspect and record.interruptions > max(self._attempts_max, SUSPECT_INTERRUPTIONS):
                 batch.add(self._complete(entry, transitions.give_up(self.keys, entry, policy, now), now))
@@ -513,6 +537,17 @@ class Scheduler:
                 claimed[record.function] += 1
                 has_suspect = has_suspect or is_suspect
             self._push_first(firsts, record.function, claimed[record.function], now)
+
+    def _conditions(self, record: JobRecord) -> list[Write]:
+        """Return what the claim of a job must compare and swap because of other queues and hosts.
+
+        With one turn key, hosts would fail each other's claims of unrelated keys, so they swap that of a key's bucket.
+        Where job runners with and without a site meet, the later one sees the other, and swaps both keys.
+        """
+        conditions = self._conditions_across_queues(record) if self._neighbours.views else []
+        if record.key and any(self._sites):
+            conditions.append(self._next_turn(f"{self.keys.turn}-{bucket_of(record.key)}"))
+        return conditions
 
     def _conditions_across_queues(self, record: JobRecord) -> list[Write]:
         """Return what the claim of a job must compare and swap because of the other queues."""
@@ -534,7 +569,8 @@ class Scheduler:
         if policy.start_interval:  # a little credit makes up for late turns
             earliest = max(self._not_before.get(record.function, 0), now - 2 * MS)
             self._not_before[record.function] = earliest + policy.start_interval
-        if (policy.concurrency or record.key) and batch.turn is None:
+        needs_turn = policy.concurrency or (record.key and "" in self._sites)
+        if needs_turn and batch.turn is None:
             batch.turn = self._next_turn(self.keys.turn)
 
     def _push_first(self, firsts: list[tuple[Rank, Entry]], function: str, claimed: int, now: int) -> None:
@@ -624,13 +660,16 @@ class Scheduler:
             parked = (run.claim.record for run in self.workload.parked.values())
             is_held = self.is_paused or any(one.adoptable and one.function in self.backlog.withheld for one in parked)
             actions.recall.extend(self.workload.recall_parked(math.inf if is_held else self._top_priority(now)))
+            for job_id in self._peers.recall_parked(self.workload.parked, now):
+                actions.recall.append(job_id)
+                self._not_before[self.runs[job_id].function] = now + ABSTENTION
         return actions
 
     def _top_priority(self, now: int) -> float:
         """Return the highest priority among the jobs that could have a worker if the parked claims were given back."""
         parked = [run.claim.record for run in self.workload.parked.values()]
         firsts: list[tuple[Rank, Entry]] = []
-        for function in self.owned:
+        for function in self.claimable:
             if self.workload.lanes[function] != SHARED:
                 continue
             entry = self.backlog.peek_ready(function)
@@ -654,19 +693,22 @@ class Scheduler:
             self.backlog.restart_timers()
             self.workload.restart_timers(now)
             self.sweeper.restart_timers(now)
+            self._peers.restart_timers()
             self._timetable.check_again()
 
     def next_deadline(self, now: int) -> int:
         """Return when to call `plan` even if nothing happens, provided that it has just returned None."""
-        if not self.in_sync:
+        if not self.in_sync or self._is_catching_up():
             return NEVER
         times = [self.backlog.next_due(), self.workload.next_deadline(now), self._next_housekeeping()]
         times += [until for until in self._not_before.values() if until > now]
         times += [expiring.next_time() for _, expiring in self._expiring()]
         times += [self._timetable.next_time(self.owned, now), self.sweeper.next_parent_check()]
-        return min(*times, *self._refused.values())
+        return min(*times, self._peers.look_again_at, *self._refused.values())
 
     def is_idle(self) -> bool:
         """Return whether no job runs here or waits for this job runner, provided that `plan` has just returned None."""
+        if self._is_catching_up() or self._peers.look_again_at != NEVER:
+            return False
         paced = (function for function in self.owned if self._functions[function].policy.start_interval)
         return not self.runs and not self.orphans() and (self.is_paused or not any(map(self.backlog.peek_ready, paced)))

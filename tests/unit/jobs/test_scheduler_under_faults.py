@@ -28,6 +28,8 @@ FUNCTIONS = {
 
 
 class Storm:
+    sites = ("",)
+
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.world = World(FUNCTIONS)
@@ -146,7 +148,8 @@ class Storm:
     def add_runner(self) -> None:
         names = list(FUNCTIONS) if self.random.random() < 0.6 else self.random.sample(list(FUNCTIONS), 3)
         functions = {name: FUNCTIONS[name] for name in (*names, HOOK)}
-        self.world.add_runner(3, functions, operations_max=self.random.choice((18, 124)))
+        site = self.sites[len(self.world.runners) % len(self.sites)]
+        self.world.add_runner(3, functions, operations_max=self.random.choice((18, 124)), site=site)
 
     def fault(self) -> None:
         if len(self.live()) < 3 and (not self.live() or self.random.random() < 0.5):
@@ -208,6 +211,42 @@ class Storm:
             if all(record.ended and not record.runner for record in world.jobs.values()):
                 return
         raise AssertionError(f"jobs are stuck: {[job for job, record in world.jobs.items() if not record.ended]}")
+
+
+class StormOnHosts(Storm):
+    """No host can see another's deaths, so a dead job runner stays registered until its lease ends."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self.sites = self.random.choice(("ab", "abc", "aab", ("a", "b", "")))
+        for _ in range(3):
+            self.add_runner()
+
+    def fault(self) -> None:
+        self.end_leases_of_the_dead()
+        super().fault()
+        for runner in self.world.runners.values():
+            if not runner.alive:
+                self.world.kill(runner)
+
+    def let_runs_return(self) -> None:
+        self.end_leases_of_the_dead()
+        super().let_runs_return()
+
+    def end_leases_of_the_dead(self) -> None:
+        for runner in self.world.runners.values():
+            if not runner.alive:
+                self.world.expire_lease(runner)
+
+
+@pytest.mark.slow
+def test_promises_hold_on_several_hosts_under_faults() -> None:
+    for seed in range(SEED * 100_000, SEED * 100_000 + deep(16)):
+        print("seed", seed)
+        storm = StormOnHosts(seed)
+        for _ in range(900):
+            storm.step()
+        check_all_jobs_end_and_go(storm)
 
 
 @pytest.mark.slow

@@ -64,10 +64,16 @@ class Process:
 
 
 class Runner:
-    """A scheduler with the part of its loop that does not concern threads."""
+    """A scheduler with the part of its loop that does not concern threads.
+
+    The option `site` puts it on one of several hosts, and `skew` sets that host's clock ahead.
+    """
 
     def __init__(self, world: World, name: str, functions: Mapping[str, Deployed], workers: int, **options: Any):
-        identity = RunnerRecord(FORMAT, world.tick(), 0, "", (), dict.fromkeys(functions, ("q", 0)), present=True)
+        self.site = options.pop("site", "")
+        self.skew = options.pop("skew", 0)
+        places = dict.fromkeys(functions, ("q", 0))
+        identity = RunnerRecord(FORMAT, world.tick() + self.skew, 0, "", (), places, not self.site, site=self.site)
         options = {"operations_max": 1000, "attempts_max": ATTEMPTS_MAX} | options
         self.scheduler = Scheduler("q", name, identity, functions, workers=workers, **options)
         self.world = world
@@ -75,29 +81,34 @@ class Runner:
         self.alive = True
         self.operations_max = options["operations_max"]
         self.seen = len(world.history)
-        self.scheduler.set_time(world.now)
+        self.scheduler.set_time(self.now)
         self.scheduler.load(world.listing())
+
+    @property
+    def now(self) -> int:
+        return self.world.now + self.skew
 
     def read_watch(self, count: int | None = None) -> None:
         changes = self.world.history[self.seen :][:count]
         self.seen += len(changes)
-        self.scheduler.set_time(self.world.now)
+        self.scheduler.set_time(self.now)
         for key, value in changes:
             self.scheduler.change(key, value)
 
     def observe(self) -> None:
         scheduler, world = self.scheduler, self.world
         for name in list(scheduler.runners):
-            if not world.runners[name].alive:
+            if world.runners[name].site == self.site and not world.runners[name].alive:
                 scheduler.runner_died(name)
         for entry in scheduler.orphans():
             owner = world.runners[entry.record.runner]
-            if owner.alive or not any(run.runner is owner and run.id == entry.id for run in world.processes):
+            is_running = any(run.runner is owner and run.id == entry.id for run in world.processes)
+            if owner.site != self.site or owner.alive or not is_running:
                 scheduler.orphan_ended(entry)
-        for job_id in scheduler.workload.overdue(world.now):
+        for job_id in scheduler.workload.overdue(self.now):
             if any(run.runner is self and run.id == job_id and not run.has_begun for run in world.processes):
                 scheduler.workload.not_begun(job_id)
-        for parent in scheduler.sweeper.parents_to_check(world.now):
+        for parent in scheduler.sweeper.parents_to_check(self.now):
             if KEYS.jobs + parent.id not in world.store:
                 scheduler.sweeper.parent_gone(parent)
 
@@ -109,7 +120,7 @@ class Runner:
             return None
         self.act()
         self.observe()
-        batch = scheduler.plan(self.world.tick())
+        batch = scheduler.plan(self.world.tick() + self.skew)
         if batch is None:
             return None
         transaction = Transaction()
@@ -125,13 +136,13 @@ class Runner:
         self.read_watch()
         prepared = self.prepare()
         if prepared is None:
-            return not self.scheduler.in_sync or self.scheduler.next_deadline(self.world.now) <= self.world.now
+            return not self.scheduler.in_sync or self.scheduler.next_deadline(self.now) <= self.now
         self.commit(*prepared)
         return True
 
     def commit(self, batch: Batch, transaction: Transaction) -> None:
         if self.world.is_too_large(transaction):
-            self.scheduler.refused(batch, self.world.now)
+            self.scheduler.refused(batch, self.now)
         elif self.world.apply(transaction):
             self.scheduler.committed(batch)
         else:
@@ -139,7 +150,7 @@ class Runner:
         self.act()
 
     def act(self) -> None:
-        start, stop, recall = self.scheduler.take_actions(self.world.now)
+        start, stop, recall = self.scheduler.take_actions(self.now)
         for entry in start:
             self.world.start(Process(self, entry.id, entry.value))
         for run in self.world.processes:
@@ -377,7 +388,7 @@ class World:
         if isinstance(outcome, Returned):
             self.results[process.id, process.record.serial] = outcome.result
         if process.runner.alive:
-            process.runner.scheduler.set_time(self.now)
+            process.runner.scheduler.set_time(process.runner.now)
             process.runner.scheduler.finished(process.id, outcome, duration)
 
     def finish(self, job_id: str, outcome: Outcome | None = None, duration: int | None = None) -> None:
