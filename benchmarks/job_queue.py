@@ -27,13 +27,16 @@ def probe(path: str, hold: bool = False) -> None:
 
 
 class OwnQueue:
-    """A cluster with two free workers, and a job runner that the supervisor keeps if `deployed`."""
+    """A cluster with two free workers, and a job runner that the supervisor keeps if `deployed`.
 
-    def __init__(self, directory: Path, nodes: int, deployed: bool) -> None:
+    `flags` are further ones for `zcluster up`.
+    """
+
+    def __init__(self, directory: Path, nodes: int, deployed: bool, flags: tuple[str, ...] = ()) -> None:
         self._deployed = deployed
         self._runner: subprocess.Popen[bytes] | None = None
         self.command = Commands(directory)
-        self.command("up", "--nodes", str(nodes), "--workers", str(WORKERS if nodes == 1 else 1))
+        self.command("up", "--nodes", str(nodes), "--workers", str(WORKERS if nodes == 1 else 1), *flags)
         self._directory = self.command.cluster_directory
         self.client = zcluster.connect(self._directory)
         self._occupation = None

@@ -82,13 +82,18 @@ def many_callers(system: str, scale: float) -> Figures:
 
 
 def backlog_per_s(system: str, count: int, seconds: float) -> float:
-    warm_up = min(count // 10, 500)
     with fresh(system) as (queue, starts):
         queue.fill(starts.path, count)
         queue.start_workers()
-        starts.require(2 * warm_up)
-        starts.reach(count, seconds)
-        times = sorted(start.at_ns for start in starts.read())[warm_up:]
+        return starts_per_s(starts, count, seconds)
+
+
+def starts_per_s(starts: Starts, count: int, seconds: float) -> float:
+    """Watch `count` jobs for at most `seconds` after a warm-up, and return their rate."""
+    warm_up = min(count // 10, 500)
+    starts.require(2 * warm_up)
+    starts.reach(count, seconds)
+    times = sorted(start.at_ns for start in starts.read())[warm_up:]
     return (len(times) - 1) * 1e9 / (times[-1] - times[0])
 
 

@@ -86,7 +86,11 @@ TABLES = {
         NODES | {jobs.HUEY: "huey", jobs.CELERY: "Celery", jobs.ARQ: "arq", REDIS: "Redis"},
     ),
     "streams": Table(["streams"], NODES | {REDIS: "Redis", streams.JETSTREAM: "JetStream"}),
-    "adapters": Table(["adapters"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),
+    "adapters": Table(["adapters.calls"], dict.fromkeys(adapters.SYSTEMS, ""), pivot="calls"),
+    "hosts": Table(
+        ["adapters.backlog", "adapters.sharing", "adapters.loss"],
+        {adapters.ONE_HOST: "one host", adapters.TWO_HOSTS: "two hosts", jobs.CELERY: "Celery"},
+    ),
     "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
     "backup": Table(["backup"], OURS, pivot="background work"),
     "costs": Table(["costs"], NODES, pivot="operation and process"),

@@ -14,12 +14,13 @@ _TITLES = {"redis": "redis-py", "celery": "Celery", "dask": "Dask", "ray": "Ray"
 
 def missing(systems: Collection[str]) -> list[str]:
     """Return the Debian packages that these systems need, and that are not installed."""
+    has_hosts = not {"zcluster-host", "zcluster-hosts"}.isdisjoint(systems)
     packages = etcd.missing() if "etcd" in systems or "zcluster-etcd" in systems else []
     if {"Redis", "Celery", "arq"}.intersection(systems) and not all(map(shutil.which, redis.PROGRAMS)):
         packages.append("redis-server")
-    if "JetStream" in systems and not shutil.which(nats.PROGRAM):
+    if ("JetStream" in systems or has_hosts) and not shutil.which(nats.PROGRAM):
         packages.append("nats-server")
-    if "etcd-json" in systems and not shutil.which("etcd") and "etcd-server" not in packages:
+    if ("etcd-json" in systems or has_hosts) and not shutil.which("etcd") and "etcd-server" not in packages:
         packages.append("etcd-server")
     if {"etcd-json", "Ray-proxy"}.intersection(systems) and not shutil.which("wrk"):
         packages.append("wrk")
