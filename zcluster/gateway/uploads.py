@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from importlib.util import find_spec
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 
-from zcluster.gateway import require_packages
 from zcluster.gateway.admission import Caller
 from zcluster.gateway.exchange import BYTES, FORM, JSON, Exchange
 from zcluster.gateway.problems import Problem
@@ -114,7 +114,8 @@ async def _decode(exchange: Exchange, limit: int) -> Arguments:
         raise _too_large(limit)
     if exchange.query.file or exchange.media_type() != FORM:
         return Upload(args=[[exchange.body]])
-    require_packages("python_multipart")
+    if find_spec("python_multipart") is None:
+        raise Problem(501, "NotSupported", "for forms, the gateway needs a parser: pip install python-multipart")
     from zcluster.gateway.forms import read_form
 
     return Upload(kwargs=await asyncio.to_thread(read_form, exchange.header(b"content-type") or "", exchange.body))
