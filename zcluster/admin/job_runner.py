@@ -38,7 +38,7 @@ from zcluster.apps.application import Application
 from zcluster.config import load_spec, place_of
 from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.jobs.processes import NotReady
-from zcluster.system import deployments
+from zcluster.system import deployments, log_streams
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
 from zcluster.tasks.protocol import PROTOCOL
@@ -203,6 +203,7 @@ def main(arguments: list[str]) -> int:
     check_arguments(arguments, "zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT")
     directory, name = Path(arguments[0]), arguments[1]
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
+    log_streams.follow_renames(directory, name)
     exit_with_owner()
     started = Report(
         python=sys.executable, python_file=place_of(sys.executable), task_protocol=PROTOCOL, expands_env=True

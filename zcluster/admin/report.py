@@ -40,7 +40,7 @@ from zcluster.status.records import (
 )
 from zcluster.status.replies import ChildProcess, NodeReply, RouterReply, SupervisorReply
 from zcluster.status.shared_data import SharedData
-from zcluster.system import deployments, run_files
+from zcluster.system import deployments, request_counts, run_files
 from zcluster.system import process as system
 from zcluster.text.formatting import age_text
 
@@ -131,6 +131,8 @@ def describe(
         status.due_restarts = describe_due_restarts(spec, supervisor)
         status.job_runners = supervisor.job_runners
         status.gateway = supervisor.gateway
+        if status.gateway is not None:
+            status.gateway.requests = request_counts.read(spec.path, status.gateway.pid)
         status.deployments_ignored = supervisor.deployments_ignored
         status.deployments_inactive = list(deployments.read_inactive(spec.path))
         status.services = describe_services(supervisor.job_runners, stored.services)

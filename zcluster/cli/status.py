@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
     from zcluster.admin.cluster import Cluster
     from zcluster.status.records import ConsumerStatus, NodeStatus, ServiceStatus, Status
+    from zcluster.status.replies import GatewayProcess
 
 
 WATCH_S: Final = 0.5
@@ -274,7 +275,7 @@ def footer(status: Status, command: str) -> list[str]:
     else:
         lines.append("Router: ✗ restarting")
     if status.gateway is not None:
-        lines.append(escape(f"Gateway: {status.gateway.url} · {status.gateway.error or status.gateway.state}"))
+        lines.append(_gateway_line(status.gateway))
     lines += _shared_data_summary(status)
     lines += _actor_summary(status)
     lines += _job_summary(status)
@@ -310,6 +311,19 @@ def _shared_data_summary(status: Status) -> list[str]:
         return []
     size = f" ({size_text(shared.size_bytes)} of {size_text(shared.quota_bytes)})" if shared.quota_bytes else ""
     return [escape(f"Data: {shared.kv}{size} · {shared.streams or 'no streams'}")]
+
+
+def _gateway_line(gateway: GatewayProcess) -> str:
+    figures = [gateway.url, gateway.error or gateway.state]
+    if gateway.requests:
+        total = sum(group.count for group in gateway.requests)
+        figures.append(plural(total, "request"))
+        for hundreds in (4, 5):
+            count = sum(group.count for group in gateway.requests if group.status // 100 == hundreds)
+            figures.append(f"{count:,} with {hundreds}xx")
+        mean_ns = sum(group.sum_ns for group in gateway.requests) // total
+        figures.append(f"mean {nanoseconds_text(mean_ns)}")
+    return escape("Gateway: " + " · ".join(figures))
 
 
 def _actor_summary(status: Status) -> list[str]:

@@ -121,6 +121,10 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_group_compacted": Metric(GAUGE, "Whether retention has removed unread records", ("stream", "group")),
     # -- processes
     "zcluster_gateway_up": Metric(GAUGE, "Whether the HTTP gateway serves", ()),
+    "zcluster_gateway_requests": Metric(COUNTER, "HTTP requests", ("method", "route", "status")),
+    "zcluster_gateway_request_seconds": Metric(
+        HISTOGRAM, "Time from an HTTP request's arrival until its answer begins", ("method", "route", "status")
+    ),
     "zcluster_process_cpu_seconds": Metric(
         COUNTER,
         "CPU time; kind `tasks` is a runner, the process that executes a worker's tasks",

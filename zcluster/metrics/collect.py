@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from zcluster.api import Client
 from zcluster.base import wire
-from zcluster.base.histogram import TASKS_MS
+from zcluster.base.histogram import REQUESTS_MS, TASKS_MS
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
@@ -308,6 +308,11 @@ def _of_processes(spec: ClusterSpec, status: Status) -> Iterator[Sample]:
 
 def _of_gateway(gateway: GatewayProcess) -> Iterator[Sample]:
     yield Sample("zcluster_gateway_up", (), int(gateway.state == "running" and not gateway.paused))
+    for group in gateway.requests:
+        labels = (group.method, group.route, str(group.status))
+        durations = Durations(list(REQUESTS_MS), group.buckets, group.sum_ns)
+        yield Sample("zcluster_gateway_requests", labels, group.count)
+        yield Sample("zcluster_gateway_request_seconds", labels, durations)
     labels = ("", gateway.name, "gateway")
     yield Sample("zcluster_process_restarts", labels, gateway.restarts)
     if gateway.pid is not None:

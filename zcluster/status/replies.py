@@ -13,6 +13,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from zcluster.status.plain import Reply
 from zcluster.system.deployments import ConsumerReport
+from zcluster.system.request_counts import RequestCount
 from zcluster.tasks.failures import FailureGroup
 
 
@@ -101,6 +102,7 @@ class GatewayProcess(Struct, kw_only=True):
     version: str | None = None
     paused: bool = False
     restarts: int = 0
+    requests: list[RequestCount] = []
 
 
 class SupervisorReply(Reply, kw_only=True):

@@ -7,6 +7,8 @@
     node_failures
                  why nodes have given up, as a client can tell from their files
     deployments  the job modules for which the supervisor keeps a job runner, and their file
+    request_counts
+                 the gateway's counts of requests, and their file
     ports        where the sockets of a cluster with `--transport tcp` listen
     ask          one question to replicas or the router, answered in bounded time
     control      the supervisor's process: how it is started, and what errors it reports

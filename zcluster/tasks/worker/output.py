@@ -12,6 +12,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Final, NamedTuple
 
+from zcluster.system import log_streams
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import FailedRun, Failure, log_entry
 from zcluster.tasks.worker.inbox import Inbox, Task
@@ -105,7 +106,7 @@ class OutputRelay:
         for stream, lines in output:
             if pipes.mode != p.OUTPUT_CLIENT_LOG:
                 with suppress(OSError):
-                    os.write(stream, lines)
+                    log_streams.write(stream, lines)
             if pipes.mode != p.OUTPUT_LOG:
                 if pipes.mode == p.OUTPUT_PREFIX:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))
@@ -115,5 +116,5 @@ class OutputRelay:
         """Log a failed run and queue it for the router. `name` is shown if there is no `task`."""
         failure = Failure(name if task is None else self._inbox.display_name(task), run)
         with suppress(OSError):
-            os.write(STDERR, log_entry(failure, datetime.now().isoformat(timespec="milliseconds")))
+            log_streams.write(STDERR, log_entry(failure, datetime.now().isoformat(timespec="milliseconds")))
         self._outbox.add_failure(failure)
