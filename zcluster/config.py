@@ -84,6 +84,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     gateway: int = 0  # the port of the HTTP gateway; 0: there is none
     gateway_host: str = "127.0.0.1"
     upload_bytes_max: int = 32 << 20  # a file or form that the gateway passes to a service
+    receipts_bytes_max: int = 0  # the gateway's receipts in the store; 0: half of the room that other data leaves
+    receipt_seconds: int = 86_400  # how long an Idempotency-Key is remembered
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
     key_bytes_max: int = 4096
@@ -280,6 +282,8 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "workers": (0, WORKERS_MAX),
     "accept_quorum": (0, NODES_MAX),
     "gateway": (0, 65_535),
+    "receipts_bytes_max": (0, 1 << 50),
+    "receipt_seconds": (2, 28 * 86_400),
     "election_timeout_ms": (100, 60_000),
     "heartbeat_ms": (5, 6_000),
     "key_bytes_max": (16, 65_536),

@@ -25,20 +25,24 @@ PORT = 8750
 @click.option("--host", default="127.0.0.1", metavar="ADDRESS", help="Address to listen on (default 127.0.0.1).")
 @click.option("--kv", metavar="ADDRESS", help="With -c ray://…: the store, as etcd://… or a cluster's name.")
 @click.option("--streams", metavar="ADDRESS", help="Keep the streams in NATS JetStream, at nats://….")
+@click.option("--receipts-bytes-max", metavar="SIZE", help="Budget of the receipts, in place of the cluster's setting.")
+@click.option("--receipt-seconds", metavar="N", help="Retention of a receipt, in place of the cluster's setting.")
 @pass_app
-def gateway(app: App, port: int, host: str, kv: str | None, streams: str | None) -> None:
+def gateway(app: App, port: int, host: str, kv: str | None, streams: str | None, **settings: str | None) -> None:
     """Serve the store, streams, jobs and services over HTTP, until Ctrl-C.
 
     -c also takes an address such as etcd://host:2379. To have a cluster keep its gateway alive instead, run:
     zcluster up --gateway PORT
     """
     from zcluster.api import connect
+    from zcluster.cli.shared.settings import parse_value
     from zcluster.config import gateway_url
     from zcluster.gateway import SERVER_PACKAGES, require_packages
 
     require_packages(*SERVER_PACKAGES)
     from zcluster.gateway import server
 
+    overrides = {name: parse_value(name, text) for name, text in settings.items() if text is not None}
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     with connect(app.name, kv=kv, streams=streams) as client, server.listen(host, port) as listener:
         url = gateway_url(host, listener.getsockname()[1])
@@ -48,7 +52,7 @@ def gateway(app: App, port: int, host: str, kv: str | None, streams: str | None)
             app.emit({"url": url})
             app.say("The gateway runs until Ctrl-C. Requests need a token; see: zcluster tokens add --help")
 
-        server.serve(client, listener, announce)
+        server.serve(client, listener, announce, **overrides)
 
 
 @click.group("tokens", cls=VerbGroup, invoke_without_command=True)

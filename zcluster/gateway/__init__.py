@@ -10,10 +10,15 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     jobs, services
     uploads, forms     the body of a service's call, and the bound on the memory of uploads
     transactions       writes to keys and streams, and the prediction of their results for receipts
+    batches            one transaction for concurrent puts and appends
     receipts           the stored answers that make `Idempotency-Key` work
+    receipt_format     their bytes; needs no extra
+    budget             the room that receipts may take
+    refusals           answers that come before the end of their request's body
+    stopping           notices the stop of a uvicorn server
     events             server-sent events
     exchange           one request: its path, query, body, and the interruption of its waits
-    admission          the gateway's copy of the tokens
+    admission          the gateway's copy of the tokens, and the check of a token at each write
     tokens             tokens and rights, as they are stored; needs no extra
     values, problems   bytes and results as JSON; errors as `application/problem+json`
 
@@ -37,19 +42,22 @@ __all__ = ["app"]
 SERVER_PACKAGES = ("starlette", "uvicorn", "httptools")
 
 
-def app(client: Client) -> Gateway:
+def app(client: Client, *, receipts_bytes_max: int | None = None, receipt_seconds: int | None = None) -> Gateway:
     """Return the gateway as an ASGI application, to run in any ASGI server or to mount in another application.
 
     Args:
         client: The client whose store, streams, jobs and services it offers. The caller closes it.
+        receipts_bytes_max: Replaces the setting of this name. A client of etcd alone has no settings.
+        receipt_seconds: Replaces the setting of this name.
 
     Raises:
         NotSupported: The extra `gateway` is not installed.
+        InvalidInput: A setting is out of its range.
     """
     require_packages("starlette")
     from zcluster.gateway.application import Gateway
 
-    return Gateway(client)
+    return Gateway(client, receipts_bytes_max=receipts_bytes_max, receipt_seconds=receipt_seconds)
 
 
 def require_packages(*names: str) -> None:

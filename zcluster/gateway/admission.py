@@ -2,6 +2,9 @@
 
 A request with a known token costs no trip to the store. An unknown token is looked up, because it may have been added a
 moment ago. Removing a token interrupts the requests that wait with it.
+
+The copy lags, so it never decides about a write. `commit_for` has the store compare the token in the write's own
+transaction. Work outside the store follows `Caller.confirm`, a read that is never stale.
 """
 
 from __future__ import annotations
@@ -10,14 +13,17 @@ import asyncio
 import contextvars
 import hmac
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.transaction import AsyncTransaction, TransactionResult
 from zcluster.coordination.steps import CALL_S
-from zcluster.errors import Closed, Error, Timeout
+from zcluster.errors import Closed, Error, Timeout, TooLarge
 from zcluster.gateway import tokens
-from zcluster.gateway.problems import Problem
+from zcluster.gateway.budget import Budget
+from zcluster.gateway.problems import Outcome, Problem
+from zcluster.gateway.stopping import StopWatcher
 from zcluster.gateway.tokens import Rights, Token
 
 RETRY_S: Final = 0.2
@@ -28,15 +34,23 @@ class Caller:
     """The holder of one token.
 
     Attributes:
-        waits: One function for each of its waiting requests, which ends that request with a problem.
+        stored: The value of the token's `key` in the store.
+        waits: One function for each of its waiting reads, which ends that request with a problem.
+        calls: The same for its running calls of services.
     """
 
-    def __init__(self, token: Token) -> None:
+    def __init__(self, name: str, token: Token, stored: bytes, kv: AsyncKV, budget: Budget) -> None:
+        self.name = name
+        self.key = tokens.PREFIX + name
+        self.stored = stored
+        self.kv = kv
+        self.budget = budget
         self.token = token
         self.readable = Rights((*token.read, *token.write))
         self.writable = Rights(token.write)
         self.is_removed = False
         self.waits: set[Callable[[Problem], None]] = set()
+        self.calls: set[Callable[[Problem], None]] = set()
 
     def require_read(self, resource: str) -> None:
         """Raise a Problem unless the token may read this resource."""
@@ -48,10 +62,30 @@ class Caller:
         if not self.writable.allows(resource):
             raise forbidden("write", resource)
 
-    def interrupt(self, problem: Problem) -> None:
-        """End all of its waiting requests."""
-        for end in list(self.waits):
-            end(problem)
+    async def confirm(self) -> None:
+        """Raise a Problem if the token was removed before this call."""
+        if await self.kv.get(self.key, consistency="cached") != self.stored:
+            raise unauthorized()
+
+
+async def commit_for(
+    callers: Collection[Caller], transaction: AsyncTransaction, timeout: float = CALL_S
+) -> TransactionResult:
+    """Commit a transaction on the condition that these callers' tokens still exist. Its `otherwise` must not write.
+
+    Raises:
+        Problem: A token was removed, and nothing was changed.
+    """
+    for caller in callers:
+        try:
+            transaction.compare(caller.key, caller.stored)
+        except TooLarge:  # the request alone has as many parts as the store allows
+            await caller.confirm()
+    outcome = await transaction.commit(timeout)
+    if not outcome.succeeded:
+        for caller in callers:
+            await caller.confirm()
+    return outcome
 
 
 def forbidden(action: str, resource: str) -> Problem:
@@ -59,19 +93,21 @@ def forbidden(action: str, resource: str) -> Problem:
     return Problem(403, "NoPermission", f"this token may not {action} {resource!r}")
 
 
-def unauthorized() -> Problem:
+def unauthorized(outcome: Outcome = "not_applied") -> Problem:
     """Return the problem of a missing, wrong or removed token."""
-    return Problem(401, "NoPermission", "send a valid token, in the header `Authorization: Bearer TOKEN`")
+    return Problem(401, "NoPermission", "send a valid token, in the header `Authorization: Bearer TOKEN`", outcome)
 
 
 class Admission:
     """Finds the caller of a request. Create it in the running event loop."""
 
-    def __init__(self, kv: AsyncKV) -> None:
+    def __init__(self, kv: AsyncKV, budget: Budget) -> None:
         self._kv = kv
+        self._budget = budget
         self._callers: dict[str, Caller] = {}
         self._revision = -1  # the copy has all changes of tokens up to this one
         self._advanced = asyncio.Event()
+        self._stop_watcher = StopWatcher(self.end_waits)
         self._follower = asyncio.create_task(self._follow(), context=contextvars.Context())
 
     async def admit(self, authorization: bytes) -> Caller:
@@ -93,12 +129,20 @@ class Admission:
             caller = self._find(name, digest)
         if caller is None:
             raise unauthorized()
+        self._stop_watcher.start()
         return caller
 
-    def interrupt_all(self, problem: Problem) -> None:
-        """End the waiting requests of all callers."""
+    def end_waits(self) -> None:
+        """End the waiting reads of all callers."""
         for caller in self._callers.values():
-            caller.interrupt(problem)
+            for end in list(caller.waits):
+                end(Problem(503, "Closed", "the gateway is stopping; connect again"))
+
+    def end_calls(self) -> None:
+        """End the running calls of all callers."""
+        for caller in self._callers.values():
+            for end in list(caller.calls):
+                end(Problem(504, "Unknown", "the gateway has stopped during the call", "unknown"))
 
     def _find(self, name: str, digest: str) -> Caller | None:
         caller = self._callers.get(name)
@@ -142,13 +186,16 @@ class Admission:
         token = tokens.decode(value)
         previous = self._callers.get(name)
         if previous is not None:
-            if previous.token == token:
+            if previous.stored == value:
                 return
             del self._callers[name]
             previous.is_removed = True
-            previous.interrupt(unauthorized())
-        if token is not None:
-            self._callers[name] = Caller(token)
+            for end in list(previous.waits):
+                end(unauthorized())
+            for end in list(previous.calls):
+                end(unauthorized("unknown"))
+        if value is not None and token is not None:
+            self._callers[name] = Caller(name, token, value, self._kv, self._budget)
 
     def _advance(self, revision: int) -> None:
         self._revision = revision

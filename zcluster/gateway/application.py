@@ -17,11 +17,14 @@ from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
 from zcluster.api import Client
+from zcluster.config import make_settings
 from zcluster.gateway import jobs, keys, openapi, services, streams
 from zcluster.gateway.admission import Admission
+from zcluster.gateway.budget import Budget
 from zcluster.gateway.events import reported
 from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
 from zcluster.gateway.problems import Problem
+from zcluster.gateway.refusals import Inbox, refuse_early
 
 ROUTES: Final = (*keys.ROUTES, *services.ROUTES, *streams.ROUTES, *jobs.ROUTES)
 HEALTH_S: Final = 2.0
@@ -31,7 +34,9 @@ _PATTERNS: Final = [(compile_path(route.path)[0], route) for route in ROUTES]
 class Gateway:
     """The gateway of one client, for any asyncio event loop. Create it with `zcluster.gateway.app`."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, **overrides: int | None) -> None:
+        self._overrides = {name: value for name, value in overrides.items() if value is not None}
+        make_settings(**self._overrides)
         self._client = client
         self._admissions: dict[asyncio.AbstractEventLoop, Admission] = {}
 
@@ -42,26 +47,33 @@ class Gateway:
         if scope["type"] != "http":
             await send({"type": "websocket.close"})
             return
+        inbox = Inbox(receive)
         try:
-            response = await self._answer(scope, receive, send)
+            response = await self._answer(scope, inbox.receive, send)
         except ClientDisconnect:
             return
         except Exception as error:
             response = reported(error).response()
         if response is not None:
             with suppress(OSError):  # the caller has disconnected
-                await protected(response)(scope, receive, send)
+                if response.status_code >= 400 and scope["method"] != "GET" and not inbox.has_ended:
+                    await refuse_early(protected(response), scope, inbox, send)
+                else:
+                    await protected(response)(scope, receive, send)
 
     def end_waits(self) -> None:
-        """End the event streams and waits of the running event loop. A server that stops would wait for them."""
-        problem = Problem(503, "Closed", "the gateway is stopping; connect again", "unknown")
-        self._admission().interrupt_all(problem)
+        """End the watches, stream readers and waits for jobs of the running event loop. Calls of services go on."""
+        self._admission().end_waits()
+
+    def end_calls(self) -> None:
+        """End the running event loop's calls of services, with an unknown outcome."""
+        self._admission().end_calls()
 
     def _admission(self) -> Admission:
         loop = asyncio.get_running_loop()
         admission = self._admissions.get(loop)
         if admission is None:
-            admission = Admission(self._client.aio.kv)
+            admission = Admission(self._client.aio.kv, Budget(self._client.aio, self._overrides))
             living = {other: kept for other, kept in self._admissions.items() if not other.is_closed()}
             self._admissions = {**living, loop: admission}
         return admission
@@ -80,7 +92,10 @@ class Gateway:
         exchange.route_name = route.method + route.path
         exchange.names = {name: decode_name(text) for name, text in names.items()}
         exchange.query = read_query(scope["query_string"], route.query)
-        return await route.handle(exchange)
+        response = await route.handle(exchange)
+        if response is not None:
+            response.raw_headers += exchange.answer_headers
+        return response
 
     async def _answer_public(self, scope: Scope, method: str, path: str) -> Response:
         if method != "GET":

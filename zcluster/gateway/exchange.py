@@ -72,6 +72,7 @@ class Exchange:
         names: The decoded parameters of the path.
         query: An instance of the route's `query`.
         body: The body, once it has been read.
+        answer_headers: Further headers for a successful answer.
         upload_bytes_max: The gateway's own limit, if it does not follow the cluster's setting.
     """
 
@@ -94,6 +95,8 @@ class Exchange:
         self.names: dict[str, str] = {}
         self.query: Any = None
         self.body = b""
+        self.answer_headers: list[tuple[bytes, bytes]] = []
+        self._has_waited = False
         self.upload_bytes_max: int | None = None
 
     def header(self, name: bytes) -> str | None:
@@ -158,16 +161,26 @@ class Exchange:
 
     def waiting(self) -> Wait:
         """Return a context for a long wait. The body must have been read, if the route has one."""
-        return Wait(self.caller, self._receive)
+        wait = Wait(self.caller, self._receive, is_call=self.scope["method"] == "POST", is_first=not self._has_waited)
+        self._has_waited = True
+        return wait
 
 
 class Wait:
     """A block that ends when the caller disconnects, its token is removed, or the gateway stops.
 
     It raises ClientDisconnect in the first case, and else a Problem.
+
+    Args:
+        is_call: The block calls a service. It needs a token that is certain to exist, and gets a grace period at a
+            stop. If it is interrupted, its outcome is unknown.
+        is_first: False for the items of a generator, whose call has been admitted and made.
     """
 
-    def __init__(self, caller: Caller, receive: Receive) -> None:
+    def __init__(self, caller: Caller, receive: Receive, *, is_call: bool, is_first: bool) -> None:
+        self._is_call = is_call
+        self._is_first = is_first
+        self._open = caller.calls if is_call else caller.waits
         self._caller = caller
         self._receive = receive
         self._scope = asyncio.timeout(None)
@@ -175,19 +188,21 @@ class Wait:
         self._listener: asyncio.Task[None] | asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> None:
+        if self._is_call and self._is_first:
+            await self._caller.confirm()
         if self._caller.is_removed:
-            raise unauthorized()
-        if len(self._caller.waits) >= WAITS_MAX:
+            raise unauthorized("not_applied" if self._is_first else "unknown")
+        if self._is_first and len(self._caller.waits) + len(self._caller.calls) >= WAITS_MAX:
             detail = f"this token has {WAITS_MAX:,} event streams, waits and calls open, which is the limit"
             raise Problem(429, "LimitReached", detail)
         await self._scope.__aenter__()
-        self._caller.waits.add(self._end)
+        self._open.add(self._end)
         self._listener = asyncio.get_running_loop().call_later(LISTEN_AFTER_S, self._start_listening)
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
         assert self._listener is not None
         self._listener.cancel()
-        self._caller.waits.discard(self._end)
+        self._open.discard(self._end)
         try:
             await self._scope.__aexit__(kind, error, trace)
         except TimeoutError:

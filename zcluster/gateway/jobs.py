@@ -24,6 +24,7 @@ from zcluster.gateway import receipts
 from zcluster.gateway.admission import Caller, forbidden
 from zcluster.gateway.exchange import JSON, Exchange, Route, json_response
 from zcluster.gateway.problems import Problem, invalid, public_text
+from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.tokens import Rights
 from zcluster.gateway.values import Arguments, Input, check_plain, jsonable
 from zcluster.jobs import calls, django_tasks, enqueueing, records, room
@@ -109,19 +110,21 @@ async def enqueue(exchange: Exchange) -> Response:
     given = msgspec.structs.asdict(request)
     chosen = NO_OPTIONS.updated({name: given[name] for name in given.keys() - {"function", "args", "kwargs"}})
     kv = exchange.client.kv
-    slot = receipts.slot_of(exchange)
 
-    async def store(*_: object) -> Any:
+    async def store(slot: ReceiptSlot | None, *_: object) -> Any:
         value_bytes_max = kv.backend.current_settings().value_bytes_max
         template = await run_async(kv, enqueueing.named_template(request.function, chosen, value_bytes_max))
         job = template.make(request.args, request.kwargs)
         recipe = _store(exchange.caller, job, template.queue, chosen)
-        return await receipts.run_once(kv, slot, recipe, {"id": job.id, "queue": template.queue})
+        return await receipts.run_once(exchange.caller, slot, recipe, {"id": job.id, "queue": template.queue})
 
-    try:
-        answer = await receipts.replay_or(slot, store)
-    except LimitReached as refusal:
-        answer = await run_async(kv, room.with_room(store, refusal))
+    async def store_with_room(slot: ReceiptSlot | None) -> Any:
+        try:
+            return await receipts.replay_or(store, slot)
+        except LimitReached as refusal:
+            return await run_async(kv, room.with_room(partial(store, slot), refusal))
+
+    answer = await receipts.once(exchange, store_with_room)
     response = json_response(answer, 202)
     response.headers["location"] = f"jobs/{quote(answer['id'], safe='')}?queue={quote(answer['queue'])}"
     return response
@@ -206,13 +209,13 @@ def _public_info(info: JobInfo) -> Any:
 
 async def _change(exchange: Exchange, recipe: Callable[[Handle], Steps[bool]]) -> bool:
     """Run a recipe that changes a job, once for each Idempotency-Key."""
-    slot = receipts.slot_of(exchange)
 
-    async def decide() -> Any:
+    async def decide(slot: ReceiptSlot | None) -> Any:
         job = await _find(exchange, exchange.caller.writable, "write")
-        return await receipts.run_once(exchange.client.kv, slot, recipe(job), True)
+        return await receipts.run_once(exchange.caller, slot, recipe(job), True)
 
-    return bool(await receipts.replay_or(slot, decide))
+    is_delete = exchange.scope["method"] == "DELETE"
+    return bool(await receipts.once(exchange, partial(receipts.replay_or, decide), is_delete=is_delete))
 
 
 async def cancel(exchange: Exchange) -> Response:

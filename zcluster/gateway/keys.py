@@ -15,7 +15,7 @@ from zcluster.client.kv.operations import list_page, take_page
 from zcluster.client.kv.watch import AsyncWatch, Change
 from zcluster.coordination.steps import CALL_S
 from zcluster.errors import Compacted, Timeout
-from zcluster.gateway import receipts, transactions
+from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.admission import forbidden
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
@@ -112,15 +112,15 @@ async def put_key(exchange: Exchange) -> Response:
     kv = exchange.client.kv
     conditions = _conditions(exchange, key)
     value = await exchange.read_body(kv.backend.current_settings().value_bytes_max)
-    slot = receipts.slot_of(exchange)
-    if conditions or slot is not None:
+    if conditions or exchange.header(b"idempotency-key") is not None:
         plan = Plan(list(conditions.values()), [Put(key=key, value_base64=value, ttl=exchange.query.ttl)], [])
-        applied = await transactions.apply(exchange.client, plan, slot)
+        applied = await transactions.apply(exchange, plan)
         if not applied.succeeded:
             raise _precondition_failed()
         revision = applied.results[0]["revision"]
     else:
-        revision = await kv.put(key, value, ttl=exchange.query.ttl)
+        put = batches.Write(exchange.caller, lambda transaction: transaction.put(key, value, ttl=exchange.query.ttl))
+        revision = await batches.write(exchange.client, put, len(value))
     response = json_response(Written(revision))
     response.raw_headers.append((b"etag", b'"%d"' % revision))
     return response
@@ -131,7 +131,7 @@ async def delete_key(exchange: Exchange) -> Response:
     key = exchange.names["key"]
     exchange.caller.require_write(f"kv/{key}")
     plan = Plan(list(_conditions(exchange, key).values()), [Delete(key)], [])
-    applied = await transactions.apply(exchange.client, plan, receipts.slot_of(exchange))
+    applied = await transactions.apply(exchange, plan)
     if not applied.succeeded:
         raise _precondition_failed()
     return Response(status_code=204)
@@ -172,7 +172,7 @@ async def transact(exchange: Exchange) -> Response:
     if not request.compare and not request.then:
         raise invalid("a transaction needs a comparison in `compare`, or an operation in `then`")
     plan = Plan([comparison.condition() for comparison in request.compare], request.then, request.otherwise)
-    return json_response(await transactions.apply(exchange.client, plan, receipts.slot_of(exchange)))
+    return json_response(await transactions.apply(exchange, plan))
 
 
 # -- listings ---------------------------------------------------------------------------------------------------------

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import socket
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any, Final
 
 import httptools
@@ -16,6 +18,8 @@ from zcluster.api import Client
 from zcluster.errors import Conflict
 from zcluster.gateway.application import Gateway
 from zcluster.gateway.problems import Problem
+from zcluster.gateway.refusals import PAUSE_S
+from zcluster.system import deployments
 from zcluster.transport.limits import raise_open_files
 
 HEAD_BYTES_MAX: Final = 64 << 10
@@ -23,7 +27,8 @@ HEAD_S: Final = 30.0
 IDLE_S: Final = 120
 """Longer than proxies and most clients keep an idle connection, so that they close it first and lose no request."""
 STALLED_S: Final = 60
-GRACE_S: Final = 2
+GRACE_S: Final = 8
+"""The least time that running calls get at a stop. `zcluster restart` kills a process after 10 s."""
 
 
 class _JoiningTransport:
@@ -50,6 +55,10 @@ class _JoiningTransport:
         for data in parts:
             self.write(data)
 
+    def write_eof(self) -> None:
+        self._flush()
+        self._transport.write_eof()
+
     def close(self) -> None:
         self._flush()
         self._transport.close()
@@ -67,6 +76,7 @@ class _Connection(HttpToolsProtocol):
     """
 
     _head_bytes = 0
+    _is_refused = False
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: Any) -> None:
@@ -79,6 +89,8 @@ class _Connection(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        if self._is_refused:
+            return
         self._unset_keepalive_if_required()
         self._head_bytes += len(data)
         try:
@@ -135,13 +147,22 @@ class _Connection(HttpToolsProtocol):
             lines = [f"HTTP/1.1 {problem.body.status} {problem.body.title}".encode(), b"connection: close"]
             lines += [b"%b: %b" % header for header in response.raw_headers]
             self.transport.write(b"\r\n".join([*lines, b"", bytes(response.body)]))
-        self.transport.close()
+        if self.cycle is None or self.cycle.response_complete:  # the caller may still be sending; see `refusals`
+            self._is_refused = True
+            self._note_progress()
+            self._deadline = self.loop.call_later(PAUSE_S, self.transport.close)
+            self.transport.write_eof()
+        else:
+            self.transport.close()
 
 
 class _Server(uvicorn.Server):
-    def __init__(self, config: uvicorn.Config, gateway: Gateway, on_ready: Callable[[], object]) -> None:
+    def __init__(
+        self, config: uvicorn.Config, gateway: Gateway, directory: str, on_ready: Callable[[], object]
+    ) -> None:
         super().__init__(config)
         self._gateway = gateway
+        self._directory = directory
         self._on_ready = on_ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -151,7 +172,12 @@ class _Server(uvicorn.Server):
         self._on_ready()
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        grace_s = GRACE_S
+        if self._directory:
+            grace_s += math.floor(deployments.extra_grace_s(deployments.read_valid(Path(self._directory))))
         self._gateway.end_waits()
+        asyncio.get_running_loop().call_later(grace_s, self._gateway.end_calls)
+        self.config.timeout_graceful_shutdown = grace_s + 1
         await super().shutdown(sockets)
 
 
@@ -174,10 +200,10 @@ def listen(host: str, port: int) -> socket.socket:
     return listener
 
 
-def serve(client: Client, listener: socket.socket, on_ready: Callable[[], object]) -> None:
-    """Serve until SIGTERM or SIGINT. Running requests then get GRACE_S seconds, and the signal is raised again."""
+def serve(client: Client, listener: socket.socket, on_ready: Callable[[], object], **overrides: int | None) -> None:
+    """Serve until SIGTERM or SIGINT. Running requests then get a grace period, and the signal is raised again."""
     raise_open_files()
-    gateway = Gateway(client)
+    gateway = Gateway(client, **overrides)
     config = uvicorn.Config(
         gateway,
         http=_Connection,
@@ -188,6 +214,5 @@ def serve(client: Client, listener: socket.socket, on_ready: Callable[[], object
         proxy_headers=False,
         server_header=False,
         timeout_keep_alive=IDLE_S,
-        timeout_graceful_shutdown=GRACE_S,
     )
-    _Server(config, gateway, on_ready).run([listener])
+    _Server(config, gateway, client.systems.directory, on_ready).run([listener])

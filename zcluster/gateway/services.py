@@ -20,6 +20,7 @@ from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route
 from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.values import Arguments, Input
 from zcluster.services.http_calls import JSON_BYTES_MAX, CallFailed, describe, encode_result
+from zcluster.services.routing import RoutedCall
 from zcluster.shipping.payload import RemoteTraceback
 
 
@@ -78,7 +79,7 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
         raise errors.Unknown("the call was cancelled")
     error = future.exception()
     if error is not None:
-        raise _problem(error, name, method)
+        raise _problem(error, name, method, has_run=isinstance(future, RoutedCall) and future.retried > 0)
     result = future.result()
     if isinstance(result, CallFailed):  # a replica on Ray returns it
         raise _problem(result, name, method)
@@ -109,7 +110,7 @@ async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[b
             break
         except (Exception, SystemExit, KeyboardInterrupt) as error:
             if not pause.expired():
-                raise _problem(error, name, method) from None
+                raise _problem(error, name, method, has_run=True) from None
             yield HEARTBEAT
         else:
             yield event(_encodable(item, name, method))
@@ -144,9 +145,15 @@ def _no_method(name: str, method: str) -> Problem:
     return Problem(404, "NotFound", f"the service {name!r} has no public method {method!r}")
 
 
-def _problem(error: BaseException, name: str, method: str) -> Exception:
-    """Return the error that reports a failed call. What the method itself has raised says nothing about the cluster."""
+def _problem(error: BaseException, name: str, method: str, *, has_run: bool = False) -> Exception:
+    """Return the error that reports a failed call. What the method itself has raised says nothing about the cluster.
+
+    Args:
+        has_run: A replica has begun the call before, so it may have had an effect even if it is refused now.
+    """
     if not _is_remote(error):
+        if has_run and isinstance(error, errors.UnknownService | errors.Timeout | errors.Busy | errors.NotSupported):
+            return Problem(504, "Unknown", f"the call was cut off, and no replica of {name!r} has ended it", "unknown")
         if isinstance(error, errors.UnknownService):  # its message names the other services
             return Problem(404, "UnknownService", f"no deployed module has a service {name!r}")
         if isinstance(error, errors.Timeout):

@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -15,7 +16,7 @@ from starlette.responses import Response
 
 from zcluster.coordination.steps import POLL_S, is_outage
 from zcluster.errors import Error
-from zcluster.gateway import receipts, transactions
+from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
 from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
@@ -24,6 +25,7 @@ from zcluster.gateway.transactions import Plan
 from zcluster.gateway.values import Input, value_fields
 from zcluster.platform.clock import monotonic
 from zcluster.streams.aio import AsyncStream
+from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.handle import WAIT_S
 from zcluster.streams.records import NO_STREAM, Page, Record
 
@@ -100,12 +102,30 @@ async def append_records(exchange: Exchange) -> Response:
         value = await exchange.read_body(max(stream.backend.record_bytes_max, raised_max))
         records = [NewRecord(key=query.key, value_base64=value)]
     operation = AppendRecords(name, records, query.expect)
-    slot = receipts.slot_of(exchange)
-    if slot is None:
-        offsets = await stream.append_all(operation.items(), expect=query.expect)
-        return json_response(Appended(offsets.start))
-    applied = await transactions.apply(exchange.client, Plan([], [operation], []), slot)
-    return json_response(Appended(applied.results[0]["offset"]))
+    return json_response(Appended(await receipts.once(exchange, partial(_append, exchange, stream, operation))))
+
+
+async def _append(
+    exchange: Exchange, stream: AsyncStream, operation: AppendRecords, slot: receipts.ReceiptSlot | None
+) -> int:
+    """Append records, in a batch if possible, and return the first offset."""
+    client = exchange.client
+    records = operation.items()
+    backend = stream.backend
+    is_in_store = isinstance(backend, ClusterStreams) and backend.store.place == client.kv.backend.place
+    if slot is None and not is_in_store:
+        await exchange.caller.confirm()
+        return (await stream.append_all(records, expect=operation.expect)).start
+    if is_in_store and operation.expect is None:
+        if slot is None:
+            append = batches.Write(exchange.caller, lambda batch: stream.append_all(records, transaction=batch))
+            offsets: range = await batches.write(client, append, len(exchange.body))
+            return offsets.start
+        offset = await batches.append_once(client, batches.KeyedAppend(slot, stream.name, records), len(exchange.body))
+        if offset is not None:
+            return offset
+    applied = await transactions.apply_with(client, exchange.caller, Plan([], [operation], []), slot)
+    return int(applied.results[0]["offset"])
 
 
 async def read_records(exchange: Exchange) -> Response | None:

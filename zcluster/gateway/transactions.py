@@ -1,6 +1,7 @@
 """Apply a request's conditions and operations, once if it has an `Idempotency-Key`.
 
-Without a key, this is one transaction of the store. With one:
+Without a key, this is one transaction of the store. With one, or with an `otherwise` that writes, which the store would
+apply for a removed token:
 
     read a snapshot -> choose the branch, predict its results -> commit them with the receipt, if the snapshot holds
           ^-------------------------------------------------------------------' otherwise
@@ -14,7 +15,9 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -24,10 +27,24 @@ from zcluster.api import AsyncClient
 from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.coordination.steps import CALL_S, POLL_S
-from zcluster.errors import Busy, Conflict, Error, InvalidInput, TooLarge
-from zcluster.gateway.operations import Condition, Forecast, Get, Operation, Result, keys_read, queue_all, streams_read
+from zcluster.errors import Busy, Conflict, Error, InvalidInput, LimitReached
+from zcluster.gateway import receipts
+from zcluster.gateway.admission import Caller, commit_for
+from zcluster.gateway.exchange import Exchange
+from zcluster.gateway.operations import (
+    Condition,
+    Delete,
+    Forecast,
+    Get,
+    Operation,
+    Result,
+    keys_read,
+    queue_all,
+    streams_read,
+)
 from zcluster.gateway.problems import Problem, problem_of
-from zcluster.gateway.receipts import KEEP_S, ReceiptSlot
+from zcluster.gateway.receipt_format import Refusal, fill_revisions
+from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.platform.clock import monotonic
 
 PREDICTIONS_MAX: Final = 5
@@ -55,14 +72,52 @@ class _Snapshot(NamedTuple):
     ends: dict[str, int]
 
 
-async def apply(client: AsyncClient, plan: Plan, slot: ReceiptSlot | None) -> Applied:
-    """Apply a plan, or return the answer that its receipt has. Raises: Problem, and the errors of the store."""
+def stored_form(applied: Applied) -> object:
+    """Return an answer as a receipt holds it."""
+    return (applied.succeeded, applied.results)
+
+
+def _writes(operations: list[Operation]) -> list[Operation]:
+    return [operation for operation in operations if not isinstance(operation, Get)]
+
+
+async def apply(exchange: Exchange, plan: Plan) -> Applied:
+    """Apply a plan, or return the answer that its receipt has. A plan that can only read gets no receipt."""
+    attempt = partial(apply_with, exchange.client, exchange.caller, plan)
+    writes = _writes(plan.then + plan.otherwise)
+    if not writes:
+        return await attempt(None)
+    return await receipts.once(exchange, attempt, is_delete=all(isinstance(write, Delete) for write in writes))
+
+
+async def apply_with(client: AsyncClient, caller: Caller, plan: Plan, slot: ReceiptSlot | None) -> Applied:
+    """Like `apply`, for a request whose slot is known. Raises: Problem, and the errors of the store."""
     if slot is None and all(condition.is_native for condition in plan.conditions):
-        return await _apply_directly(client, plan)
+        applied = await _apply_directly(client, caller, plan)
+        if applied is not None:
+            return applied
     _check(client, plan)
-    operations = plan.then + plan.otherwise
-    names = sorted([("kv", key) for key in keys_read(operations)] + [("", name) for name in streams_read(operations)])
-    give_up = monotonic() + CALL_S
+    try:
+        outcome = await _decide(client, caller, plan, slot)
+    except LimitReached:
+        if slot is None:
+            raise
+        outcome = await client.kv.get(slot.key, meta=True)  # a repeat needs no room
+        if outcome.value is None:
+            raise
+    if isinstance(outcome, Applied):
+        return outcome
+    assert slot is not None
+    return await _replay(client, slot, outcome)
+
+
+@asynccontextmanager
+async def turns_at(client: AsyncClient, keys: Iterable[str], streams: Iterable[str]) -> AsyncIterator[None]:
+    """Keep this gateway's other requests from predicting these keys and streams. Raises: Busy."""
+    names = sorted([("kv", key) for key in keys] + [("", name) for name in streams])
+    if not names:
+        yield
+        return
     async with AsyncExitStack() as turns:
         try:
             async with asyncio.timeout(CALL_S):
@@ -71,26 +126,38 @@ async def apply(client: AsyncClient, plan: Plan, slot: ReceiptSlot | None) -> Ap
                     await turns.enter_async_context(lock)
         except TimeoutError:
             raise Busy("too many requests wait for the same keys or streams; nothing was changed") from None
+        yield
+
+
+async def _decide(client: AsyncClient, caller: Caller, plan: Plan, slot: ReceiptSlot | None) -> Applied | Versioned:
+    """Repeat `_attempt` until the request has an answer or a receipt."""
+    operations = plan.then + plan.otherwise
+    give_up = monotonic() + CALL_S
+    async with turns_at(client, keys_read(operations), streams_read(operations)):
         for attempt in itertools.count():
-            outcome = await _attempt(client, plan, slot, attempt)
-            if isinstance(outcome, Applied):
-                return outcome
+            outcome = await _attempt(client, caller, plan, slot, attempt)
             if outcome is not None:
-                break
+                return outcome
             if attempt > PREDICTIONS_MAX and monotonic() > give_up:
-                raise Busy("the compared keys change too often; nothing was changed")
-    assert slot is not None and isinstance(outcome, Versioned)
-    return await _replay(client, slot, outcome)
+                break
+    raise Busy("the compared keys change too often; nothing was changed")
 
 
-async def _apply_directly(client: AsyncClient, plan: Plan) -> Applied:
+async def _apply_directly(client: AsyncClient, caller: Caller, plan: Plan) -> Applied | None:
+    """Apply a plan as one transaction. Return None if an `otherwise` that writes is due."""
     transaction = client.kv.transaction()
     for condition in plan.conditions:
         _compare(transaction, condition)
     then = queue_all(client, transaction, plan.then)
-    otherwise = queue_all(client, transaction.otherwise, plan.otherwise)
-    if await transaction.commit():
+    otherwise = None
+    if _writes(plan.otherwise):
+        _check(client, plan)
+    else:
+        otherwise = queue_all(client, transaction.otherwise, plan.otherwise)
+    if await commit_for([caller], transaction):
         return Applied(True, [result() for result in then])
+    if otherwise is None:
+        return None
     return Applied(False, [result() for result in otherwise])
 
 
@@ -122,7 +189,7 @@ async def _read(client: AsyncClient, plan: Plan, slot: ReceiptSlot | None, is_fi
 
 
 async def _attempt(
-    client: AsyncClient, plan: Plan, slot: ReceiptSlot | None, attempt: int
+    client: AsyncClient, caller: Caller, plan: Plan, slot: ReceiptSlot | None, attempt: int
 ) -> Applied | Versioned | None:
     """Return the answer if this attempt has decided, the receipt if another has, and None to try again."""
     snapshot = await _read(client, plan, slot, is_first=attempt == 0)
@@ -134,9 +201,11 @@ async def _attempt(
     if succeeded:
         operations = plan.then
     forecast = Forecast(snapshot.keys, snapshot.ends)
-    predicted: list[Result] | None = [operation.predict(forecast) for operation in operations]
-    if all(isinstance(operation, Get) for operation in operations):  # the request takes effect at the snapshot
-        return await _decide_without_write(slot, Applied(succeeded, predicted or []))
+    expected = Applied(succeeded, [operation.predict(forecast) for operation in operations])
+    if not _writes(operations):  # the request takes effect at the snapshot
+        if slot is None or await slot.settle(stored_form(expected)) is None:
+            return expected
+        return None
 
     transaction = client.kv.transaction()
     pinned = {condition.key for condition in failed[:1]}
@@ -147,17 +216,17 @@ async def _attempt(
             else:
                 pinned.add(condition.key)
     is_contended = attempt >= PREDICTIONS_MAX and bool(keys_read(operations) or streams_read(operations))
-    if slot is None or is_contended:
-        predicted = None
-    else:
+    predicted = None
+    if slot is not None and not is_contended:
+        predicted = expected.results
         pinned |= keys_read(operations)
     for key in pinned:
         transaction.compare_revision(key, snapshot.keys[key].revision)
     if slot is not None:
-        slot.claim(transaction, _encode(slot, succeeded, predicted))
+        await slot.claim(transaction, stored_form(expected), is_predicted=predicted is not None)
     pending = queue_all(client, transaction, operations, predicted)
     try:
-        if not await transaction.commit():
+        if not await receipts.commit(caller, slot, transaction):
             return None
     except (Conflict, InvalidInput) as error:
         if isinstance(error, Conflict) and predicted is not None and streams_read(operations):
@@ -166,36 +235,17 @@ async def _attempt(
         return None
     applied = Applied(succeeded, [result() for result in pending])
     if slot is not None and predicted is None:
-        with suppress(Error):  # the write is applied, so its caller must get the answer
-            await client.kv.put(slot.key, slot.encode(applied), ttl=KEEP_S)
+        await slot.complete(stored_form(applied))
     return applied
 
 
-def _encode(slot: ReceiptSlot, succeeded: bool, predicted: list[Result] | None) -> bytes:
-    if predicted is None:
-        return slot.encode(None)
-    receipt = slot.encode(Applied(succeeded, predicted))
-    bytes_max = slot.kv.backend.current_settings().value_bytes_max
-    if len(receipt) > bytes_max:
-        raise TooLarge(f"with an Idempotency-Key, the results may have at most {bytes_max:,} bytes; read less")
-    return receipt
-
-
-async def _decide_without_write(slot: ReceiptSlot | None, applied: Applied) -> Applied | None:
-    if slot is None:
-        return applied
-    receipt = _encode(slot, applied.succeeded, applied.results)
-    if await slot.settle(receipt) == receipt:
-        return applied
-    return None
-
-
 async def _record_refusal(slot: ReceiptSlot | None, error: Error) -> None:
-    """Make the store's refusal the request's answer, which the next attempt finds. Without a slot, raise it."""
+    """Store a refusal as the request's answer, and raise it. Return if another attempt has decided first."""
     problem = problem_of(error)
     if slot is None or problem is None:
         raise error
-    slot.answer_in(await slot.refuse(problem))
+    if await slot.settle(None, Refusal(problem.body.status, problem.body.code, problem.body.detail)) is None:
+        raise error
 
 
 async def _replay(client: AsyncClient, slot: ReceiptSlot, receipt: Versioned) -> Applied:
@@ -204,19 +254,9 @@ async def _replay(client: AsyncClient, slot: ReceiptSlot, receipt: Versioned) ->
     while receipt.value is not None and monotonic() < give_up:
         answer = slot.answer_in(receipt.value)
         if answer is not None:
-            return _with_revisions(client, msgspec.convert(answer, Applied), receipt.revision)
+            applied = Applied(*answer)
+            fill_revisions(applied.results, receipt.revision, is_shared=client.systems.store.spec is None)
+            return applied
         await asyncio.sleep(POLL_S)
         receipt = await client.kv.get(slot.key, meta=True)
     raise Problem(409, "ResultLost", "the request was applied once, but its results were lost in a crash", "applied")
-
-
-def _with_revisions(client: AsyncClient, applied: Applied, receipt_revision: int) -> Applied:
-    """Replace the placeholders of a forecast. The receipt is its transaction's first change."""
-    shares_revision = client.systems.store.spec is None  # etcd gives one revision to a whole transaction
-    for result in applied.results:
-        placeholder = result.get("revision", 0)
-        if placeholder < 0 and shares_revision:
-            result["revision"] = receipt_revision
-        elif placeholder < 0:
-            result["revision"] = receipt_revision - placeholder
-    return applied

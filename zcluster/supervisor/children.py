@@ -555,14 +555,14 @@ class Fleet:
     def ask_to_stop(self, child: Child, kill_at: int | None, number: int = signal.SIGTERM) -> None:
         """Send a child the signal `number`, and schedule SIGKILL for the monotonic time `kill_at`; None means never.
 
-        The deployments' extra grace period is added for a child that may be running jobs. A paused process is
-        continued, because it could not stop otherwise.
+        The deployments' extra grace period is added for a child that may be running jobs or calls. A paused process
+        is continued, because it could not stop otherwise.
         """
         if child.process is not None:
             child.asked_to_die = child.is_exit_requested = True
             # In `stop_all`, the job runners have given their jobs the grace period before any worker is stopped.
-            has_jobs = child.kind == JOBS or (child.kind == "worker" and not self.closing)
-            child.kill_at = kill_at + int(self.extra_grace_s * SECOND) if kill_at is not None and has_jobs else kill_at
+            has_work = child.kind in (JOBS, GATEWAY) or (child.kind == "worker" and not self.closing)
+            child.kill_at = kill_at + int(self.extra_grace_s * SECOND) if kill_at is not None and has_work else kill_at
             child.process.signal(number)
             child.process.signal(signal.SIGCONT)
 

@@ -24,6 +24,8 @@ AT_ONCE: Final = frozenset(
         "stream_segment_bytes",
         "record_bytes_max",
         "watchers_max",
+        "receipts_bytes_max",
+        "receipt_seconds",
         "upload_bytes_max",
         "preferred_leader",
     }

@@ -29,6 +29,8 @@ AT_ONCE = {
     "lease_keys_max": 70,
     "watchers_max": 80,
     "upload_bytes_max": 1 << 20,
+    "receipts_bytes_max": 8 << 20,
+    "receipt_seconds": 3600,
     "quota_bytes": 64 << 20,
     "streams_max": 90,
     "streams_bytes_max": 1 << 30,
