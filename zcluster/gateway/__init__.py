@@ -5,6 +5,7 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
 
     __main__, server   the process: its socket, and uvicorn
     application        the ASGI application: finds the route, checks the token, turns errors into answers
+    observing          counts and traces requests
     openapi            the OpenAPI document, made from the routes
     keys, streams,     the routes
     jobs, services

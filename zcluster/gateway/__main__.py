@@ -38,7 +38,7 @@ def main(arguments: list[str]) -> int:
 
     try:
         require_packages(*SERVER_PACKAGES)
-        from zcluster.gateway import server
+        from zcluster.gateway import observing, server
 
         listener = server.listen(spec.settings.gateway_host, spec.settings.gateway)
     except Error as error:
@@ -46,7 +46,7 @@ def main(arguments: list[str]) -> int:
         write_report(spec.path, GATEWAY, Report(error=str(error)))
         return error.exit_code
     with listener, Client(spec) as client:
-        server.serve(client, listener, report_ready)
+        server.serve(client, listener, report_ready, observing.RequestMeter(spec.path))
     return 0
 
 

@@ -23,6 +23,7 @@ from zcluster.gateway.admission import Admission
 from zcluster.gateway.budget import Budget
 from zcluster.gateway.events import reported
 from zcluster.gateway.exchange import Exchange, Route, decode_name, json_response, protected, read_headers, read_query
+from zcluster.gateway.observing import ROUTE, RequestMeter, observe
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import Inbox, refuse_early
 
@@ -34,10 +35,11 @@ _PATTERNS: Final = [(compile_path(route.path)[0], route) for route in ROUTES]
 class Gateway:
     """The gateway of one client, for any asyncio event loop. Create it with `zcluster.gateway.app`."""
 
-    def __init__(self, client: Client, **overrides: int | None) -> None:
+    def __init__(self, client: Client, meter: RequestMeter | None = None, **overrides: int | None) -> None:
         self._overrides = {name: value for name, value in overrides.items() if value is not None}
         make_settings(**self._overrides)
         self._client = client
+        self._meter = meter
         self._admissions: dict[asyncio.AbstractEventLoop, Admission] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -47,6 +49,9 @@ class Gateway:
         if scope["type"] != "http":
             await send({"type": "websocket.close"})
             return
+        await observe(self._serve, self._meter, scope, receive, send)
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         inbox = Inbox(receive)
         try:
             response = await self._answer(scope, inbox.receive, send)
@@ -84,8 +89,10 @@ class Gateway:
         if method == "HEAD":
             method = "GET"
         if path in ("/health", "/openapi.json"):
+            scope[ROUTE] = path
             return await self._answer_public(scope, method, path)
         route, names = _find_route(method, path)
+        scope[ROUTE] = route.path
         headers = read_headers(scope)
         caller = await self._admission().admit(headers.get(b"authorization", b""))
         exchange = Exchange(self._client.aio, caller, scope, receive, send, headers)

@@ -14,9 +14,11 @@ import httptools
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from zcluster import tracing
 from zcluster.api import Client
 from zcluster.errors import Conflict
 from zcluster.gateway.application import Gateway
+from zcluster.gateway.observing import RequestMeter
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import PAUSE_S
 from zcluster.system import deployments
@@ -179,6 +181,7 @@ class _Server(uvicorn.Server):
         asyncio.get_running_loop().call_later(grace_s, self._gateway.end_calls)
         self.config.timeout_graceful_shutdown = grace_s + 1
         await super().shutdown(sockets)
+        tracing.flush()  # uvicorn raises the signal again, so no exit handler runs
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -200,10 +203,17 @@ def listen(host: str, port: int) -> socket.socket:
     return listener
 
 
-def serve(client: Client, listener: socket.socket, on_ready: Callable[[], object], **overrides: int | None) -> None:
+def serve(
+    client: Client,
+    listener: socket.socket,
+    on_ready: Callable[[], object],
+    meter: RequestMeter | None = None,
+    **overrides: int | None,
+) -> None:
     """Serve until SIGTERM or SIGINT. Running requests then get a grace period, and the signal is raised again."""
     raise_open_files()
-    gateway = Gateway(client, **overrides)
+    tracing.use_environment()
+    gateway = Gateway(client, meter, **overrides)
     config = uvicorn.Config(
         gateway,
         http=_Connection,

@@ -1,0 +1,87 @@
+"""Count and trace requests. Labels and span names come from fixed sets, so that no caller can multiply them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import defaultdict
+from collections.abc import Awaitable
+from http import HTTPMethod
+from pathlib import Path
+from typing import Final
+
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from zcluster import tracing
+from zcluster.base.histogram import Histogram
+from zcluster.platform.clock import monotonic_ns
+from zcluster.system import request_counts
+from zcluster.system.request_counts import RequestCount
+
+ROUTE: Final = "zcluster.route"
+"""The key under which the application notes the path of a request's route in its scope."""
+PUBLISH_S: Final = 0.5
+UNANSWERED: Final = 499
+"""Stands for the status of a request whose caller left before the answer, as in nginx."""
+_METHODS: Final = frozenset(method.value for method in HTTPMethod)
+
+
+class RequestMeter:
+    """Counts the requests of one event loop, and publishes the counts PUBLISH_S after a change."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._durations: defaultdict[tuple[str, str, int], Histogram] = defaultdict(Histogram)
+        self._has_changed = False
+        self._publisher: asyncio.Task[None] | None = None
+
+    def add(self, method: str, route: str, status: int, duration_ns: int) -> None:
+        self._durations[method, route, status].add(duration_ns)
+        self._has_changed = True
+        if self._publisher is None:
+            self._publisher = asyncio.create_task(self._publish())
+
+    async def _publish(self) -> None:
+        try:
+            while self._has_changed:
+                await asyncio.sleep(PUBLISH_S)
+                self._has_changed = False
+                counts = [
+                    RequestCount(method, _template(route), status, sum(times.counts), list(times.counts), times.sum)
+                    for (method, route, status), times in sorted(self._durations.items())
+                ]
+                await asyncio.to_thread(request_counts.write, self._directory, os.getpid(), counts)
+        finally:
+            self._publisher = None
+
+
+def _template(route: str) -> str:
+    return route.replace(":path}", "}")
+
+
+async def observe(serve: ASGIApp, meter: RequestMeter | None, scope: Scope, receive: Receive, send: Send) -> None:
+    """Serve a request. It is counted when its answer begins, because a stream of events may last for days."""
+    began = monotonic_ns()
+    method = scope["method"] if scope["method"] in _METHODS else "_OTHER"
+    status: int | None = None
+
+    def send_and_count(message: Message) -> Awaitable[None]:
+        nonlocal status
+        if status is None:
+            status = message["status"]
+            if meter is not None:
+                meter.add(method, scope.get(ROUTE, ""), message["status"], monotonic_ns() - began)
+        return send(message)
+
+    spans = tracing.active()
+    if spans is None:
+        await serve(scope, receive, send_and_count)
+    else:
+        with spans.request(method, scope) as span:
+            try:
+                await serve(scope, receive, send_and_count)
+            finally:
+                route = scope.get("root_path", "") + _template(scope[ROUTE]) if ROUTE in scope else ""
+                span.set_response(method, route, status)
+    if status is None and meter is not None:
+        meter.add(method, scope.get(ROUTE, ""), UNANSWERED, monotonic_ns() - began)
