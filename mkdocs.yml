@@ -36,6 +36,7 @@ nav: # in the order of docs/README.md
       - docs/command-line.md
       - docs/operations.md
       - docs/moving.md
+      - docs/several-hosts.md
       - docs/metrics.md
       - docs/sharing.md
       - docs/shared-data.md
@@ -62,6 +63,7 @@ nav: # in the order of docs/README.md
           - reference/map-reduce.md
           - reference/jobs.md
           - reference/streams.md
+          - reference/moving.md
           - reference/coordination.md
           - reference/testing.md
           - reference/errors.md

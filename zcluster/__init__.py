@@ -19,7 +19,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from collections.abc import Callable
     from typing import Any
 
-    from zcluster import apps, gateway, objects
+    from zcluster import apps, gateway, moving, objects
     from zcluster.actors.backend import ActorFuture
     from zcluster.actors.handle import ActorHandle
     from zcluster.actors.items import Items
@@ -150,6 +150,7 @@ __all__ = [
     "gateway",
     "job",
     "lines",
+    "moving",
     "objects",
     "progress",
     "replica_number",
@@ -184,6 +185,7 @@ _MODULES = {
     "gateway": "zcluster.gateway",
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",
+    "moving": "zcluster.moving",
     "objects": "zcluster.objects",
     "progress": "zcluster.tasks.client.progress",
     "rows": "zcluster.mapreduce.rows",

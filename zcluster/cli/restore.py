@@ -1,11 +1,12 @@
-"""The `restore` command, which creates a new cluster from a backup."""
+"""The `restore` command, which creates a new cluster from a backup, or copies one to etcd and NATS."""
 
 from __future__ import annotations
 
+import shlex
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -14,9 +15,13 @@ from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, quota_option
 from zcluster.text.escaping import escape
+from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.storage.backup_file import Manifest
+
+PROGRESS_LINE_S: Final = 5.0
+"""Without a terminal, a restore to etcd and NATS prints a line of progress this often."""
 
 
 @verb("restore")
@@ -38,16 +43,17 @@ if TYPE_CHECKING:
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
 @quota_option
+@click.option("--streams", metavar="ADDRESS", help="With -c etcd://…: the NATS that gets the streams.")
 @click.option(
     "--wait",
     "wait_s",
     type=DURATION,
     default=30.0,
     metavar="TIME",
-    help="How long to wait for the cluster to be ready (default 30s).",
+    help="How long to wait for the cluster to be ready, or for each answer of etcd and NATS (default 30s).",
 )
 @pass_app
-def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
+def restore(app: App, /, file: str, streams: str | None, wait_s: float, **flags: Any) -> None:
     """Create a new cluster (-c NAME) from the backup in FILE (`-`: standard input), and wait until it is ready.
 
     Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
@@ -57,13 +63,24 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
     revision jumps above any revision that the original cluster can have issued.
 
     Deployed modules are not started. The command prints the `deploy` commands that start them.
+
+    With -c etcd://… and --streams nats://…, copy the backup into those servers instead, verify it, and name what
+    changes. They must hold no other data (exit 6). After an interruption, run the same command again.
     """
+    from zcluster.adapters import is_address
     from zcluster.admin import redeploy, restore
     from zcluster.cli.shared.settings import warn_of_unused
     from zcluster.cli.shared.startup import StepReporter, show_ending
 
     source = backup_source(file)
     given = {name: value for name, value in flags.items() if value is not None}
+    if is_address(app.name):
+        if given:
+            raise click.UsageError(f"--{min(given).replace('_', '-')} is for a new cluster, not for an address")
+        _restore_to_servers(app, file, streams, wait_s)
+        return
+    if streams is not None:
+        raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
     began = time.monotonic()
     app.transient(f"   checking {file} …")
 
@@ -100,6 +117,41 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
             "\nThis backup is of an earlier release, and does not record what was deployed. No job, schedule, service "
             f"or consumer runs until you deploy its module again: {app.command} deploy MODULE"
         )
+
+
+def _restore_to_servers(app: App, file: str, streams: str | None, timeout: float) -> None:
+    from zcluster import moving
+    from zcluster.text.addresses import hide_secrets
+
+    began = logged_at = time.monotonic()
+
+    def progress(work: str, done: int, total: int) -> None:
+        nonlocal logged_at
+        line = f"   {work}: {done:,} of {total:,} …"
+        app.transient(line)
+        if not app.animates() and time.monotonic() - logged_at >= PROGRESS_LINE_S:
+            logged_at = time.monotonic()
+            app.say(line)
+
+    app.transient(f"   checking {file} …")
+    try:
+        restored = moving.restore(backup_source(file), app.name, streams=streams, timeout=timeout, progress=progress)
+    except KeyboardInterrupt:
+        app.say("interrupted; run the same command again to go on")
+        raise
+    seconds = round(time.monotonic() - began, 3)
+    fields = restored._asdict()
+    app.emit({"restored": manifest_fields(file, fields.pop("manifest")), **fields, "seconds": seconds})
+    copied = plural(restored.keys, "key")
+    up = ["up", "--kv", hide_secrets(app.name)]
+    if streams is not None:
+        copied += f", and {plural(restored.records, 'record')} in {plural(restored.streams, 'stream')}"
+        up += ["--streams", hide_secrets(streams)]
+    app.show(f"Restored and verified {copied} ({seconds:.1f}s). What changes:")
+    for change in restored.changes:
+        app.show(f"  * {change}")
+    app.say(f"Keep the original cluster stopped. On each host:\n  {app.program} {shlex.join(up)}")
+    app.say(f"  {app.program} deploy MODULE")
 
 
 def show_inactive_deployments(app: App, directory: Path) -> None:

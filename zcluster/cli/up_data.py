@@ -12,6 +12,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client, connect
 from zcluster.cli.shared.app import App
 from zcluster.errors import Error, InvalidInput, NotRunning
+from zcluster.moving import mark
 from zcluster.system.guests import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 from zcluster.text.addresses import hide_secrets
@@ -25,6 +26,7 @@ def plan_change(app: App, kv: str | None, streams: str | None, own_data: bool) -
 
     Raises:
         InvalidInput: The flags do not go together, an address is malformed, or a server refuses the login.
+        Conflict: A restore into that etcd has not finished.
         NotRunning: No server answers at a new address.
         NotSupported: An adapter's packages are not installed.
         NoPermission: Only the cluster's owner may change it.
@@ -82,7 +84,7 @@ def _checked(flag: str, scheme: str, address: str) -> str:
 def _try_out(app: App, addresses: Addresses) -> None:
     app.transient(f"   connecting to {addresses} …")
     with connect(addresses.kv, streams=addresses.streams or None) as client:
-        client.kv.get("zcluster", timeout=ANSWER_S)
+        mark.require_whole(client.kv.get(mark.KEY, timeout=ANSWER_S))
         if addresses.streams:
             client.streams(timeout=ANSWER_S)
 

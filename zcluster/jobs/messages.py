@@ -14,8 +14,10 @@ Each send also sets the job's signal for that name, which wakes it. A workflow d
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Final
 
 from zcluster.coordination.steps import Steps, current_revision
 from zcluster.jobs import records
@@ -26,6 +28,8 @@ from zcluster.jobs.request import CLOCK
 from zcluster.jobs.room import transact
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import NONE
+
+_BEFORE_REVISION: Final = re.compile(r"zcluster/job-data/[^/]+/[^/]+/later-message/[^\t]*\t")
 
 
 def step_name(name: str, number: int) -> str:
@@ -48,6 +52,14 @@ def unreceived(data: DataKeys, values: Mapping[str, bytes]) -> dict[str, list[by
             name = key.removeprefix(prefix).partition("\t")[0]
             queues.setdefault(name, []).append(values[key])
     return queues
+
+
+def key_in_new_store(key: str) -> str:
+    """Rename the key of a later message for a store whose revisions start again. Return any other key as it is."""
+    found = _BEFORE_REVISION.match(key)
+    if found is None:
+        return key
+    return f"{found[0]}{0:016x}{key[found.end() :]}"
 
 
 # -- sending ----------------------------------------------------------------------------------------------------------

@@ -163,7 +163,7 @@ def _delete(key: str) -> Calls[bool]:
 
 def _cas(key: str, expected: bytes | None, new: bytes | None) -> Calls[bool]:
     change = _request_op((wire.OP_DELETE, key) if new is None else (wire.OP_PUT, key, new))
-    answer = yield Request(m.TXN, m.TxnRequest(compare=[_compare(key, expected)], success=[change]), WRITE)
+    answer = yield Request(m.TXN, m.TxnRequest(compare=[compare(key, expected)], success=[change]), WRITE)
     return bool(answer.succeeded)
 
 
@@ -319,9 +319,21 @@ def is_key_lease(lease: int) -> bool:
     return lease & 0xFF == KEY_LEASE_MARK
 
 
+def _new_key_lease() -> int:
+    """Return a random id that ends with KEY_LEASE_MARK."""
+    return random_number() & ~0xFF | KEY_LEASE_MARK
+
+
 def _grant_key_lease(ttl_ms: int) -> Calls[int]:
-    """Grant a lease for the ttl of one key, under a random id that ends with KEY_LEASE_MARK."""
-    return grant(random_number() & ~0xFF | KEY_LEASE_MARK, ttl_ms)
+    return grant(_new_key_lease(), ttl_ms)
+
+
+def grant_at_least(seconds: int) -> Calls[int]:
+    """Grant a lease for the ttl of one key, and accept that etcd lengthens a short one."""
+    lease = _new_key_lease()
+    with suppress(LeaseExists):
+        yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
+    return lease
 
 
 def grant(lease: int, ttl_ms: int) -> Calls[int]:
@@ -366,7 +378,7 @@ def _read_pair(key: str) -> Calls[Any]:
 
 def _put_if_unchanged(key: str, revision: int, **put: Any) -> Calls[bool]:
     change = m.RequestOp(request_put=m.PutRequest(key=encoded(key), **put))
-    answer = yield Request(m.TXN, m.TxnRequest(compare=[_compare(key, revision)], success=[change]), WRITE)
+    answer = yield Request(m.TXN, m.TxnRequest(compare=[compare(key, revision)], success=[change]), WRITE)
     return bool(answer.succeeded)
 
 
@@ -422,7 +434,7 @@ def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
 
 
 # -- several operations -----------------------------------------------------------------------------------------------
-def _compare(key: str, operand: bytes | int | None) -> Any:
+def compare(key: str, operand: bytes | int | None) -> Any:
     """Build a comparison with a value (bytes), a revision (int), or a missing key (None or 0)."""
     if isinstance(operand, bytes):
         return m.Compare(key=encoded(key), target=m.COMPARE_VALUE, result=m.COMPARE_EQUAL, value=operand)
@@ -558,7 +570,7 @@ def transaction(blob: bytes) -> Calls[list[Any]]:
 
 def _transact(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[Any]]:
     message = m.TxnRequest(
-        compare=[_compare(key, operand) for key, operand in comparisons],
+        compare=[compare(key, operand) for key, operand in comparisons],
         success=[_request_op(op) for op in ops],
         failure=[_request_op(op) for op in otherwise],
     )
@@ -602,7 +614,7 @@ def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Call
         changes = [_write(key, entry, seen[key]) for key, entry in entries.items() if entry.revision is None]
         at = answer.header.revision
         if changes:
-            guards = [_compare(key, seen[key].revision) for key in keys]
+            guards = [compare(key, seen[key].revision) for key in keys]
             answer = yield Request(m.TXN, m.TxnRequest(compare=guards, success=changes), WRITE)
             if not answer.succeeded:
                 conflicts += 1

@@ -159,6 +159,7 @@ class Limits(msgspec.Struct, frozen=True):
 
     max_storage: int = NO_LIMIT
     storage_max_stream_bytes: int = NO_LIMIT
+    max_bytes_required: bool = False
 
 
 class Tier(msgspec.Struct):
@@ -168,6 +169,10 @@ class Tier(msgspec.Struct):
 class Account(Reply):
     limits: Limits = Limits()
     tiers: dict[str, Tier] = {}
+
+    @property
+    def requires_max_bytes(self) -> bool:
+        return self.limits.max_bytes_required or any(tier.limits.max_bytes_required for tier in self.tiers.values())
 
     def reservation_bytes(self, replicas: int) -> int:
         """Choose the size of a stream that must have one, so that the account has room for several more."""
@@ -194,11 +199,18 @@ def appended_subjects(name: str) -> str:
     return f"zcluster.appended.{nats_name(name)}.>"
 
 
-def new_config(name: str, stream_id: int, replicas: int) -> dict[str, Any]:
+def identity(name: str, stream_id: int) -> dict[str, Any]:
+    """Return the part of a configuration that holds the stream's name and id."""
     return {
         "name": nats_name(name),
         "description": msgspec.json.encode(Identity(name, stream_id)).decode(),
         "subjects": [subject(name, NO_STREAM), subject(name, stream_id)],
+    }
+
+
+def new_config(name: str, stream_id: int, replicas: int) -> dict[str, Any]:
+    return {
+        **identity(name, stream_id),
         "storage": "file",
         "num_replicas": replicas,
         "republish": {"src": subjects(name), "dest": appended_subjects(name), "headers_only": True},

@@ -70,6 +70,7 @@ class _Position(NamedTuple):
 class JetStream:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+        self._replicas = connection.address.replicas or REPLICAS
         self._batch_bytes = BATCH_BYTES_MIN
         self._unclaimed: dict[_Position, asyncio.Task[list[Record]]] = {}
 
@@ -89,7 +90,7 @@ class JetStream:
                 return sorted(filter(None, (each.info() for each in descriptions)))
 
     async def configure(self, name: str, change: RetentionChange, deadline: float) -> StreamInfo:
-        description = await self._ensure(name, deadline, retention=change)
+        description = await self._ensure(name, deadline, settings=messages.with_retention({}, change))
         verb, before = f"UPDATE.{nats_name(name)}", description.config
         if (config := messages.with_retention(before, change)) != before:
             description = await self._ask(verb, config, Description, deadline, changes=True)
@@ -125,14 +126,14 @@ class JetStream:
         return description
 
     async def _ensure(
-        self, name: str, deadline: float, stream_id: int = NO_STREAM, retention: RetentionChange | None = None
+        self, name: str, deadline: float, stream_id: int = NO_STREAM, settings: dict[str, Any] | None = None
     ) -> Description:
-        """Describe a stream, after creating it with `retention` if it is missing."""
+        """Describe a stream, after creating it with these further `settings` if it is missing."""
         chosen = self._connection.address.replicas
-        replicas = chosen or REPLICAS
+        replicas = self._replicas
         while not _info(name, description := await self._describe(name, deadline, stream_id)).exists:
             config = messages.new_config(name, time.time_ns() // 1000, replicas)
-            created = await self._create(messages.with_retention(config, retention or {}), deadline)
+            created = await self._create(config | (settings or {}), deadline)
             if created.code == Code.NOT_CLUSTERED and chosen is None:
                 replicas = 1
             elif created.lacks_servers:
@@ -165,16 +166,20 @@ class JetStream:
         self, name: str, stream_id: int, key: str | None, value: bytes, expect: int | None, deadline: float
     ) -> int:
         headers = messages.append_headers(uuid.uuid4().hex, key, expect)
+        self._checked_size(headers, value)
+        reply = await self._publish(name, stream_id, value, headers, deadline)
+        if reply.code == Code.WRONG_LAST_SEQUENCE:
+            raise Conflict(f"the next offset of stream {name!r} is not {expect}; nothing was appended")
+        return reply.seq - 1
+
+    def _checked_size(self, headers: dict[str, str], value: bytes) -> int:
         size_bytes, size_bytes_max = messages.size_on_wire(headers, value), self._connection.payload_bytes_max
         if size_bytes > size_bytes_max:  # the server would close the connection
             raise TooLarge(
                 f"this record takes {size_bytes:,} bytes with its headers, and NATS allows {size_bytes_max:,}; "
                 "raise the server's max_payload"
             )
-        reply = await self._publish(name, stream_id, value, headers, deadline)
-        if reply.code == Code.WRONG_LAST_SEQUENCE:
-            raise Conflict(f"the next offset of stream {name!r} is not {expect}; nothing was appended")
-        return reply.seq - 1
+        return size_bytes
 
     async def check_end(self, name: str, stream_id: int, expect: int | None, deadline: float) -> int:
         """Return the stream's next offset.
