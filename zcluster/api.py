@@ -23,7 +23,7 @@ from zcluster.adapters.shared import with_shared_data
 from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded
-from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, ClusterSpec, find_directory
+from zcluster.config import DIRECTORY_VARIABLE, NAME_VARIABLE, STREAMS_VARIABLE, ClusterSpec, find_directory
 from zcluster.errors import Closed, InvalidInput
 from zcluster.guest import leaving, modules
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
@@ -789,7 +789,8 @@ def connect(
             docs/adapters.md). Inside a task the default is the task's own cluster, and inside a job its own store.
             Elsewhere it is $ZCLUSTER_NAME, which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
-        streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222".
+        streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222". For an
+            address in $ZCLUSTER_NAME, the default is $ZCLUSTER_STREAMS.
 
     Raises:
         NotRunning: The cluster does not exist or is stopped.
@@ -805,6 +806,11 @@ def connect(
 
 def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_failure: ExitStack) -> Systems:
     """Connect to the systems in the order of their speed, so that a wrong address shows soon: streams, store, tasks."""
+    address = name
+    if name is None and not os.environ.get(DIRECTORY_VARIABLE):
+        address = os.environ.get(NAME_VARIABLE)
+        if streams is None and is_address(address) and not job_store.current():
+            streams = os.environ.get(STREAMS_VARIABLE) or None
     stream_system = None
     if streams is not None:
         check_stream_address(streams)
@@ -812,7 +818,6 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
     if name is None and kv is None and (of_job := job_store.current()):
         systems: Systems = pickle.loads(of_job).systems
         return systems._replace(streams=stream_system or systems.streams)
-    address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
     adapter = adapter_for(str(address)) if is_address(address) else None
     if adapter is not None and adapter.part == "streams":
         example = f'zcluster.connect(…, streams="{adapter.example}")'

@@ -37,6 +37,7 @@ from zcluster.base.permissions import GROUP_WRITES, owner_of, set_access, share,
 from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning, PathTooLong
 from zcluster.guest.unfaked import open, os, read_bytes
 from zcluster.text import engine_words as words
+from zcluster.text.addresses import hide_secrets, resembles_address
 
 FORMAT: Final = 1
 SHARED_DATA_FORMAT: Final = 2
@@ -44,6 +45,8 @@ SHARED_DATA_FORMAT: Final = 2
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
 DIRECTORY_VARIABLE: Final = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE: Final = "ZCLUSTER_NAME"
+STREAMS_VARIABLE: Final = "ZCLUSTER_STREAMS"
+"""The address of NATS that goes with an address of etcd in $ZCLUSTER_NAME or on the command line."""
 SOCKETS_VARIABLE: Final = "ZCLUSTER_SOCKETS"
 """Names the directory below which sockets lie."""
 _INNER_SOCKETS: Final = "run/sockets"
@@ -406,6 +409,8 @@ def check_name(name: str) -> str:
         InvalidInput: The input is invalid.
     """
     if not isinstance(name, str) or not _NAME.match(name):
+        if isinstance(name, str) and "@" in name:
+            name = hide_secrets(name)
         raise InvalidInput(
             f"cluster name {name!r}: use at most 64 letters, digits, '-', '_' and '.', starting with a letter or digit"
         )
@@ -449,17 +454,36 @@ def cluster_directory(name: str) -> Path:
 
 
 def find_directory(name: str | os.PathLike[str] | None) -> Path:
-    """Return the directory of a cluster given by name, by path or by the environment; see `connect`."""
+    """Return the directory of a cluster given by name, by path or by the environment; see `connect`.
+
+    Raises:
+        InvalidInput: The name is not valid, or is an address.
+    """
     if name is None:
         inside = os.environ.get(DIRECTORY_VARIABLE)
         if inside:
             return Path(inside)
         name = os.environ.get(NAME_VARIABLE) or "default"
+    if isinstance(name, str | Path) and resembles_address(str(name)) and not os.path.isdir(name):
+        raise _not_a_cluster(str(name))
     if isinstance(name, os.PathLike) or (isinstance(name, str) and os.sep in name):
         return Path(os.path.expanduser(name))
     if not isinstance(name, str):
         raise InvalidInput(f"the name of a cluster must be a string or a path, not {name!r}")
     return cluster_directory(name)
+
+
+def _not_a_cluster(address: str) -> InvalidInput:
+    shown = hide_secrets(address)
+    if address.startswith("etcd://"):
+        return InvalidInput(
+            f"{shown} holds only data, and this needs the nodes or workers of a cluster: give a cluster's name. "
+            f"To start one on that data: {program()} -c NAME up --kv etcd://… --streams nats://…"
+        )
+    return InvalidInput(
+        f"{shown} is not the name or directory of a cluster. Commands for data also take "
+        "-c etcd://HOST:PORT, with --streams nats://HOST:PORT for streams"
+    )
 
 
 def place_of(directory: Path | str) -> str:

@@ -223,7 +223,8 @@ def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids
                 queues = client.jobs.queues(timeout=left_s)
             except Error:
                 return False
-            claiming = {runner.pid for queue in queues for runner in queue.runners if runner.state != "draining"}
+            runners = [runner for queue in queues for runner in queue.runners if runner.local]
+            claiming = {runner.pid for runner in runners if runner.state != "draining"}
             has_taken_over = new is None or _is_serving(cluster.directory, new, claiming)
             if has_taken_over and claiming.isdisjoint(old_pids) and _have_retired(cluster.directory, old_names):
                 return True

@@ -7,6 +7,7 @@ warns, because it must also end a job that hangs.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
@@ -72,7 +73,7 @@ def _work_in_hand(access: Access, name: str) -> Iterator[str]:
         if report is None or not report.functions:
             return
         with Client(access.spec) as client:
-            for job in run(client.kv, calls.select("running", None, None, None), monotonic() + LOOK_S):
+            for job in _running_here(client, monotonic() + LOOK_S):
                 if job.record.function in report.functions and _is_under_way(client, job):
                     yield _describe_job(job)
 
@@ -129,11 +130,20 @@ def _finish_jobs(access: Access, runner: Process, on_wait: OnWait) -> None:
 
 def _wait_for_jobs(client: Client, runner: Process, functions: Collection[str], on_wait: OnWait) -> None:
     """Wait for the runs with `rerun=False` of these functions that are under way now."""
-    for job in run(client.kv, calls.select("running", None, None, None)):
+    for job in _running_here(client):
         if job.record.function in functions and _is_under_way(client, job):
             on_wait(_describe_job(job))
             while _is_under_way(client, job) and not runner.exited():
                 time.sleep(POLL_S)
+
+
+def _running_here(client: Client, give_up: float = math.inf) -> list[calls.StoredJob]:
+    """Return the running jobs, without those of the other hosts that share the store."""
+    jobs = run(client.kv, calls.select("running", None, None, None), give_up)
+    if not client.spec.shares_data:
+        return jobs
+    elsewhere = {runner.id for queue in client.jobs.queues() for runner in queue.runners if not runner.local}
+    return [job for job in jobs if job.record.runner not in elsewhere]
 
 
 def _is_under_way(client: Client, job: calls.StoredJob) -> bool:

@@ -104,6 +104,10 @@ def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Add
                 app.warn(
                     f'cluster "{cluster.name}" will use {place} in place of {hide_secrets(old)}; no data is copied'
                 )
+    if wanted == OWN_DATA:
+        app.warn(
+            "its own data is as it was before `up --kv`: jobs and records that were waiting then are handled again"
+        )
     if cluster.running:
         app.warn("the cluster restarts for this change. Restart your own programs that are connected to it")
     app.confirm("Go on?")

@@ -195,8 +195,8 @@ class App:
 
             self.notice(f"   waiting for {waits_for or self.shown_name} …")
             return connect(self.name, streams=self.streams)
-        cluster = self.running_cluster(waits_for)
         self.check_streams()
+        cluster = self.running_cluster(waits_for)
         if workers:
             self.require_workers(cluster, "tasks")
         if not cluster.spec.shares_data:
