@@ -38,6 +38,7 @@ nav: # in the order of docs/README.md
       - docs/moving.md
       - docs/several-hosts.md
       - docs/metrics.md
+      - docs/tracing.md
       - docs/sharing.md
       - docs/shared-data.md
       - docs/adapters.md
