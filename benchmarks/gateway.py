@@ -26,7 +26,7 @@ from benchmarks import loads, services
 from benchmarks.peers import ray
 from benchmarks.peers.etcd import EtcdCluster
 from benchmarks.peers.ports import free_ports
-from benchmarks.scorecard import OWN, Experiment, Figures, beside, limits, measure_one
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, limits, measure_one
 from zcluster.transport.limits import raise_open_files
 
 ETCD_JSON = "etcd-json"
@@ -38,8 +38,19 @@ VALUE = "v" * 100
 
 PUTS = f"puts per second by {CONNECTIONS} connections"
 GETS = f"gets per second by {CONNECTIONS} connections"
+APPENDS = f"appends to one stream per second by {CONNECTIONS} connections"
+KEYED_APPENDS = f"{APPENDS}, with an Idempotency-Key"
 CALLS = f"calls of a batched service per second by {CONNECTIONS} connections"
 IDLE = f"{IDLE_STREAMS:,} idle event streams, % of a core"
+NEW_KEYS = """
+local began = os.time()
+local count = 0
+function request()
+  count = count + 1
+  wrk.headers["Idempotency-Key"] = began .. "-" .. count
+  return wrk.format()
+end
+"""
 
 
 class Request(NamedTuple):
@@ -71,14 +82,14 @@ class Own(NamedTuple):
         return Request(method, f"http://127.0.0.1:{self.port}/v1{path}", body, self.token)
 
 
-def requests_per_s(request: Request, seconds: float) -> float:
+def requests_per_s(request: Request, seconds: float, lua: str = "") -> float:
     """Repeat a request with wrk, after a second of warm-up. Raises: RuntimeError, if any request fails."""
     lines = [f'wrk.method = "{request.method}"']
     lines += [f'wrk.headers["{name}"] = "{value}"' for name, value in request.headers.items()]
     if request.body:
         lines.append(f"wrk.body = [==[{request.body}]==]")
     with tempfile.NamedTemporaryFile("w", suffix=".lua") as script:
-        print(*lines, sep="\n", file=script, flush=True)
+        print(*lines, lua, sep="\n", file=script, flush=True)
         for duration_s in (1, max(1, round(seconds))):
             options = ["-t1", f"-c{CONNECTIONS}", f"-d{duration_s}s", "--timeout", "30s", "-s", script.name]
             output = subprocess.check_output(["wrk", *options, request.url], text=True)
@@ -120,6 +131,12 @@ def store(system: str, scale: float) -> Figures:
         get = Request("POST", f"{url}/range", json.dumps({"key": key}))
         assert json.loads(get.send())["kvs"][0]["value"] == value
         return {PUTS: puts, GETS: requests_per_s(get, 2 * scale)}
+
+
+def appends(system: str, scale: float) -> Figures:
+    with own_gateway(nodes=3, workers=0) as own:
+        append = own.request("POST", "/streams/orders", VALUE)
+        return {APPENDS: requests_per_s(append, 2 * scale), KEYED_APPENDS: requests_per_s(append, 2 * scale, NEW_KEYS)}
 
 
 @contextmanager
@@ -188,6 +205,12 @@ def idle(system: str, scale: float) -> Figures:
 EXPERIMENTS = {
     "store": Experiment(
         store, (OWN, ETCD_JSON), rounds=2, targets=[beside(PUTS, ETCD_JSON, 1), beside(GETS, ETCD_JSON, 1)]
+    ),
+    "appends": Experiment(
+        appends,
+        (OWN,),
+        rounds=2,
+        targets=[Target("keyed appends beside plain ones", (KEYED_APPENDS, OWN), (APPENDS, OWN), 0.5)],
     ),
     "calls": Experiment(calls, (OWN, RAY_PROXY), rounds=1, targets=[beside(CALLS, RAY_PROXY, 5)]),
     "idle": Experiment(idle, (OWN,), rounds=1, targets=limits({IDLE: 2})),

@@ -25,7 +25,7 @@ from zcluster.status import overview
 from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
-from zcluster.system import guests, run_files
+from zcluster.system import guests, receipt_ledger, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
@@ -41,6 +41,7 @@ ASK_LEADER_S_MIN: Final = 0.5
 """A leader gets this long to reply, even if finding it has used up the caller's time."""
 TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
+LEDGER_ROWS_MAX: Final = 1_000
 JOBS_PREFIX: Final = "zcluster/jobs/"
 """The same as `jobs.records.ROOT`, which a cluster without jobs should not have to import."""
 SERVICES_PREFIX: Final = "zcluster/services/"
@@ -106,25 +107,28 @@ def _measure(access: Access, status: Status) -> None:
 
 
 def _read_store(spec: ClusterSpec, leader: str, supervisor: SupervisorReply) -> report.Stored:
-    """Read the queues of jobs, the services, and the streams if consumers are deployed.
+    """Read the size of the receipts, the queues of jobs, the services, and the streams if consumers are deployed.
 
     One request finds out whether there are any, so a cluster without them needs no client and none of their imports.
     """
     first_keys = [[wire.OP_LIST, prefix, None, 1] for prefix in (JOBS_PREFIX, SERVICES_PREFIX)]
-    request = wire.encode([wire.EVENTUAL, 0, first_keys])
+    request = wire.encode(
+        [wire.EVENTUAL, 0, [*first_keys, [wire.OP_LIST, receipt_ledger.PREFIX, None, LEDGER_ROWS_MAX]]]
+    )
     kind, body = ask(spec, [leader], wire.READ, request, timeout_s=STORE_S).get(leader, (0, b""))
     if kind != wire.RESULT:
         return report.NOT_READ
     match wire.decode(body):
-        case [[list(job_keys), _], [list(service_keys), _]]:
+        case [[list(job_keys), _], [list(service_keys), _], [list(ledger), _]]:
+            receipts_bytes = receipt_ledger.bytes_by_token(ledger[1::2]).total()
             has_consumers = any(runner.consumers for runner in supervisor.job_runners)
         case _:
             return report.NOT_READ
     if not (job_keys or service_keys or has_consumers):
-        return report.Stored([], [], [])
+        return report.Stored([], [], [], receipts_bytes=receipts_bytes)
     from zcluster.api import Client
 
-    stored = report.NOT_READ
+    stored = report.Stored(receipts_bytes=receipts_bytes)
     with suppress(Error), Client(spec) as client:
         stored = stored._replace(job_queues=client.jobs.queues(timeout=STORE_S) if job_keys else [])
         stored = stored._replace(services=overview.services(client, STORE_S) if service_keys else [])

@@ -68,6 +68,7 @@ class Stored(NamedTuple):
     services: list[ServiceInfo] | None = None
     streams: list[StreamStatus] | None = None
     shared_data: SharedData | None = None
+    receipts_bytes: int | None = None
 
 
 NOT_READ: Final = Stored()
@@ -123,7 +124,8 @@ def describe(
         installed_version=installed_version,
         ephemeral=spec.ephemeral,
         verified=compare_digests(replies.nodes),
-        capacities=describe_capacities(spec, replies.nodes, replies.router),
+        capacities=describe_capacities(spec, replies.nodes, replies.router, stored.receipts_bytes),
+        receipt_seconds=spec.settings.receipt_seconds,
     )
     if supervisor is not None:
         status.supervisor = SupervisorStatus(supervisor.pid, supervisor.version)

@@ -11,6 +11,7 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Error
 from zcluster.status import overview
 from zcluster.status.shared_data import SharedData
+from zcluster.system import receipt_ledger
 from zcluster.text.addresses import hide_secrets
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
         return Stored(shared_data=SharedData(kv_error=str(error)))
     systems = client.systems
     shared = SharedData(kv=hide_secrets(systems.store.address), streams=hide_secrets(systems.streams.address) or None)
-    queues = services = streams = None
+    queues = services = streams = receipts_bytes = None
     with client:
         try:
             etcd = cast("EtcdBackend", client.kv.backend)
@@ -35,6 +36,8 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
             if usage := etcd.usage(ANSWER_S):
                 shared.size_bytes, shared.quota_bytes, shared.compacted = usage
             queues = client.jobs.queues(timeout=ANSWER_S)
+            ledger = client.kv.list(receipt_ledger.PREFIX, timeout=ANSWER_S)
+            receipts_bytes = receipt_ledger.bytes_by_token(ledger.values()).total()
         except Error as error:
             shared.kv_error = str(error)
         try:
@@ -47,4 +50,4 @@ def read_shared_data(spec: ClusterSpec, *, has_leader: bool) -> Stored:
         if has_leader:
             with suppress(Error):
                 services = overview.services(client, ANSWER_S)
-    return Stored(queues, services, streams, shared_data=shared)
+    return Stored(queues, services, streams, shared_data=shared, receipts_bytes=receipts_bytes)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.admin.settings import Change
 
-SIZES_IN_MEGABYTES = ("quota_bytes", "streams_bytes_max", "worker_memory_bytes")
+SIZES_IN_MEGABYTES = ("quota_bytes", "receipts_bytes_max", "streams_bytes_max", "worker_memory_bytes")
 """With a small number and no unit, these settings stop nearly all work."""
 
 

@@ -277,6 +277,7 @@ def footer(status: Status, command: str) -> list[str]:
     if status.gateway is not None:
         lines.append(_gateway_line(status.gateway))
     lines += _shared_data_summary(status)
+    lines += _receipt_summary(status)
     lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += _service_table(status.services) + _consumer_table(status.consumers)
@@ -324,6 +325,14 @@ def _gateway_line(gateway: GatewayProcess) -> str:
         mean_ns = sum(group.sum_ns for group in gateway.requests) // total
         figures.append(f"mean {nanoseconds_text(mean_ns)}")
     return escape("Gateway: " + " · ".join(figures))
+
+
+def _receipt_summary(status: Status) -> list[str]:
+    for capacity in status.capacities:
+        if capacity.name == "receipts_bytes":
+            usage = f"{size_text(capacity.used)} of {size_text(capacity.limit)}"
+            return [f"Receipts: {usage} · kept for {status.receipt_seconds:,} s"]
+    return []
 
 
 def _actor_summary(status: Status) -> list[str]:

@@ -13,6 +13,7 @@ from zcluster.config import ClusterSpec, Settings, highest_value
 from zcluster.machines.kv.limits import LIMITS_SINCE
 from zcluster.status.records import Capacity, DueSetting, Status
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
+from zcluster.system.receipt_ledger import default_budget
 
 NEAR_PERCENT: Final = 80
 BYTES_FULL_PERCENT: Final = 99
@@ -27,6 +28,7 @@ COUNTED: Final = {
     "stream_readers": ("waiting readers of streams", "further readers must retry"),
     "sessions": ("client sessions", "the longest idle one is forgotten"),
     "queued_tasks": ("queued tasks", "submit blocks"),
+    "receipts_bytes": ("bytes of receipts", "new idempotency keys are refused, and the busiest token's from 90% on"),
 }
 """Capacity -> what it counts, and what happens at its limit."""
 NEVER_REFUSED: Final = frozenset({"sessions", "queued_tasks"})
@@ -34,7 +36,7 @@ NEVER_REFUSED: Final = frozenset({"sessions", "queued_tasks"})
 
 
 def describe_capacities(
-    spec: ClusterSpec, replies: Mapping[str, NodeReply], router: RouterReply | None
+    spec: ClusterSpec, replies: Mapping[str, NodeReply], router: RouterReply | None, receipts_bytes: int | None = None
 ) -> list[Capacity]:
     """Return the capacities that the answers of the nodes and the router show."""
     capacities = []
@@ -44,7 +46,19 @@ def describe_capacities(
         capacities = [capacity for capacity in capacities if not capacity.name.startswith("stream")]
     if router is not None:
         capacities.append(Capacity("queued_tasks", "queue_max", router.queued, spec.settings.queue_max))
+    if receipts_bytes is not None and (receipts_bytes or spec.settings.gateway):
+        capacities.append(_of_receipts(spec, receipts_bytes, capacities))
     return capacities
+
+
+def _of_receipts(spec: ClusterSpec, used_bytes: int, others: list[Capacity]) -> Capacity:
+    store = next((capacity for capacity in others if capacity.name == "store_bytes"), None)
+    if store is None or spec.shares_data:
+        default_bytes = default_budget(used_bytes)
+    else:
+        default_bytes = default_budget(used_bytes, store.used, store.limit)
+    limit_bytes = spec.settings.receipts_bytes_max or default_bytes
+    return Capacity("receipts_bytes", "receipts_bytes_max", used_bytes, limit_bytes)
 
 
 def _of_nodes(initial: Settings, replies: list[NodeReply]) -> list[Capacity]:
@@ -84,8 +98,20 @@ def explain_capacities(status: Status) -> tuple[list[Problem], list[Fix]]:
         problems.append(_problem(capacity))
         if capacity.name == "streams_bytes":
             fixes.append(Fix("streams", (), "trim_streams"))
+        if capacity.name == "receipts_bytes":
+            capacity = _limit_to_raise(capacity, status)
         fixes += [fix for fix in _fixes(capacity) if fix not in fixes]
     return problems, fixes
+
+
+def _limit_to_raise(receipts: Capacity, status: Status) -> Capacity:
+    """Return the receipts' capacity, or the store's if twice their budget would nearly fill the store."""
+    for store in status.capacities:
+        if store.name == "store_bytes" and store.limit and status.shared_data is None:
+            final_bytes = store.used - receipts.used + 2 * receipts.limit
+            if 100 * final_bytes >= NEAR_PERCENT * store.limit:
+                return store
+    return receipts
 
 
 def _problem(capacity: Capacity) -> Problem:

@@ -328,6 +328,7 @@ class Status(Struct, kw_only=True):
     outdated: dict[str, str] = {}
     capacities: list[Capacity] = []
     shared_data: SharedData | None = None
+    receipt_seconds: int = 0
     due_restarts: list[DueSetting] = []
     directory: str
     ephemeral: bool = False
