@@ -235,6 +235,8 @@ class Scheduler:
             # The write compared this key, so no other change of it lies between the copy and the write.
             if echoes > 1:
                 self._echoes[key] = echoes - 1
+            elif not self._echoes:
+                self._peers.note_echo()
             return
         self._apply(key, value)
         if key == self.key and value is not None and value == self.registration:
@@ -294,6 +296,7 @@ class Scheduler:
             self._dead_runners.discard(runner_id)
         else:
             self.runners[runner_id] = record
+            self._peers.note_registration(runner_id)
         runners = self.runners | {self.id: self._identity}
         owners = records.owners(runners)
         self.owned = [function for function in self._functions if owners.get(function) == self.id]
@@ -660,6 +663,7 @@ class Scheduler:
             parked = (run.claim.record for run in self.workload.parked.values())
             is_held = self.is_paused or any(one.adoptable and one.function in self.backlog.withheld for one in parked)
             actions.recall.extend(self.workload.recall_parked(math.inf if is_held else self._top_priority(now)))
+        if self.workload.parked and self._peers.sharers:
             for job_id in self._peers.recall_parked(self.workload.parked, now):
                 actions.recall.append(job_id)
                 self._not_before[self.runs[job_id].function] = now + ABSTENTION

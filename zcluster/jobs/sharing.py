@@ -4,8 +4,9 @@ Any of them may claim any job, and the store lets one win. But a lost comparison
 avoid wanting the same jobs. A hash gives each job an order of job runners. A job runner goes through the ready jobs,
 the most urgent first, and leaves one to a *peer* that comes earlier in that order:
 
-  * while the job is new, since every idle job runner sees it at the same moment; or
-  * if that peer has just claimed more such jobs than have been left to it, since it is likely to keep its pace.
+  * while the job is new, since every idle job runner sees it at the same moment;
+  * if that peer has just claimed more such jobs than have been left to it, since it is likely to keep its pace; or
+  * if that peer has just lost a transaction.
 
 So a peer that is busy or lost delays a job only briefly, and a slow one gets fewer jobs. No promise depends on these
 rules. They need no writes, and each job runner measures their times by its own clock.
@@ -28,9 +29,10 @@ from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.workload import PARK_AFTER, LocalRun
 
 FIRST_REFUSAL: Final = 50 * MS
-"""A new job is left to each earlier peer for this long."""
+"""A new job is left to each earlier peer for this long, or for two round trips to a slow store."""
 RECENT: Final = 250 * MS
-"""Each claim of a peer reserves one more job for it, for this long."""
+"""Each claim of a peer reserves one more job for it, for this long or for ten round trips."""
+ROUND_TRIP_MAX: Final = 200 * MS
 RESERVED_MAX: Final = 2 * records.ADAPTER_OPERATIONS_MAX
 BUCKETS: Final = 1024
 """Jobs are hashed into this many buckets, those with a key by that key. Each bucket has a turn key of its own."""
@@ -56,6 +58,7 @@ class Peers:
         self.sharers: dict[str, list[str]] = {}
         self.look_again_at = NEVER
         self._id = runner_id
+        self._round_began = self._round_trip = 0
         self._backlog = backlog
         self._earlier: dict[tuple[str, int], list[str]] = {}  # function and bucket -> the peers before this one
         # These two are by job runner and function. The latest time comes first.
@@ -79,6 +82,16 @@ class Peers:
         elif record.state == "running":
             self._claimed_at[record.runner, record.function].appendleft(self._backlog.now)
 
+    def note_registration(self, runner_id: str) -> None:
+        """Make way for a peer that has registered again, as it does after a lost transaction."""
+        for function in self.sharers:
+            self._claimed_at[runner_id, function].extendleft([self._backlog.now] * RESERVED_MAX)
+
+    def note_echo(self) -> None:
+        """Note that the watch has delivered the last round's transaction."""
+        measured = min(self._backlog.now - self._round_began, ROUND_TRIP_MAX)
+        self._round_trip = max(0, (self._round_trip + measured) // 2)
+
     def restart_timers(self) -> None:
         """Forget all times, after the clock was set back."""
         self._claimed_at.clear()
@@ -88,6 +101,7 @@ class Peers:
     def begin_round(self) -> None:
         """Prepare for one pass through the ready jobs."""
         self.look_again_at = NEVER
+        self._round_began = self._backlog.now
         self._left.clear()
 
     def maybe_leave(self, entry: Entry, now: int) -> bool:
@@ -95,12 +109,14 @@ class Peers:
         function = entry.record.function
         if function not in self.sharers:
             return False
+        first_refusal = max(FIRST_REFUSAL, 2 * self._round_trip)
+        recent = max(RECENT, 10 * self._round_trip)
         for position, peer in enumerate(self._earlier_peers(entry), start=1):
             claimant = (peer, function)
-            until = entry.ready_at + position * FIRST_REFUSAL if entry.ready_at <= now else 0
+            until = entry.ready_at + position * first_refusal if entry.ready_at <= now else 0
             claimed_at = self._claimed_at[claimant]
             if self._left[claimant] < len(claimed_at):
-                until = max(until, claimed_at[self._left[claimant]] + RECENT)
+                until = max(until, claimed_at[self._left[claimant]] + recent)
             if until > now:
                 self._left[claimant] += 1
                 self.look_again_at = min(self.look_again_at, until)

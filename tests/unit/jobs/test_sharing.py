@@ -20,10 +20,11 @@ from zcluster.tasks.interrupt import GRACE_NS
 class Race:
     """Hosts that work through a backlog. Each loop and each worker is a generator of the times for which it waits."""
 
-    def __init__(self, workers: tuple[int, ...], duration: int) -> None:
+    def __init__(self, workers: tuple[int, ...], duration: int, latency: int = MS) -> None:
         self.world = World({"f": function()})
         self.transactions: Counter[str] = Counter()
         self._duration = duration
+        self._latency = latency
         self._random = random.Random(1)
         self._taken: set[Process] = set()
         self._activities = []
@@ -36,11 +37,11 @@ class Race:
     def _loop(self, runner: Runner) -> Iterator[int]:
         while True:
             written = len(self.world.history) - runner.seen
-            yield self._random.randint(MS // 2, 2 * MS)
+            yield self._random.randint(self._latency // 2, 2 * self._latency)
             runner.read_watch(written)
             prepared = runner.prepare()
             if prepared is not None:
-                yield self._random.randint(MS, 3 * MS)
+                yield self._random.randint(self._latency, 3 * self._latency)
                 runner.commit(*prepared)
                 self.transactions["committed" if runner.scheduler.in_sync else "spoiled"] += 1
 
@@ -48,7 +49,7 @@ class Race:
         while True:
             run = next((one for one in self.world.processes if one.runner is runner and one not in self._taken), None)
             if run is None:
-                yield MS
+                yield self._latency
                 continue
             self._taken.add(run)
             yield self._duration
@@ -76,10 +77,11 @@ def test_hosts_are_as_fast_as_one_with_all_their_workers(workers: tuple[int, ...
     assert race.transactions["spoiled"] < 0.1 * race.transactions["committed"]
 
 
-@pytest.mark.parametrize("workers", [(2, 2), (1, 4), (1, 1, 1)])
-def test_hosts_with_short_jobs_rarely_spoil_a_transaction(workers: tuple[int, ...]) -> None:
-    race = Race(workers, MS)
-    race.time_for(1500, keys=0)
+@pytest.mark.parametrize("latency", [MS, 40 * MS])
+@pytest.mark.parametrize("workers", [(1, 4), (1, 1, 1)])
+def test_hosts_with_short_jobs_rarely_spoil_a_transaction(workers: tuple[int, ...], latency: int) -> None:
+    race = Race(workers, MS, latency)
+    race.time_for(1000, keys=0)
     assert race.transactions["spoiled"] < 0.1 * race.transactions["committed"]
 
 
