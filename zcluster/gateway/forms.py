@@ -58,4 +58,5 @@ def read_form(content_type: str, body: bytes) -> dict[str, list[Part]]:
     fields: dict[str, list[Part]] = {}
     for name, part in form.parts:
         fields.setdefault(name, []).append(part)
+    form.parts.clear()  # the parser, which refers to itself and to the form, is freed only later
     return fields

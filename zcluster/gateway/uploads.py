@@ -7,6 +7,7 @@ of the token's budget before it is read. Until then, TCP holds its sender back.
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from importlib.util import find_spec
@@ -32,11 +33,12 @@ class Upload(Arguments):
     """Arguments that are each a list of parts; see `services.http_calls`."""
 
 
-class Budget:
+class UploadBudget:
     """The bytes of one token's uploads. They get their turns in order, so small ones do not starve a large one."""
 
     def __init__(self) -> None:
         self._used_bytes = 0
+        self._uncollected_bytes = 0
         self._turn = asyncio.Lock()
         self._freed = asyncio.Event()
 
@@ -51,13 +53,22 @@ class Budget:
             detail = f"this token's other uploads have left no room for {ROOM_S:g} s; the call was not made, try again"
             raise Problem(429, "Busy", detail) from None
         self._used_bytes += size_bytes
+        if self._uncollected_bytes >= budget_bytes // 2:
+            # Cycles of the form's parser and of tracebacks keep old uploads. The collector counts objects, not bytes.
+            self._uncollected_bytes = 0
+            gc.collect()
+
+    def end(self, size_bytes: int) -> None:
+        """Give back the share of an upload that has been in memory."""
+        self._uncollected_bytes += size_bytes
+        self.give_back(size_bytes)
 
     def give_back(self, size_bytes: int) -> None:
         self._used_bytes -= size_bytes
         self._freed.set()
 
 
-_budgets: Final[WeakKeyDictionary[Caller, Budget]] = WeakKeyDictionary()
+_budgets: Final[WeakKeyDictionary[Caller, UploadBudget]] = WeakKeyDictionary()
 
 
 def is_upload(exchange: Exchange) -> bool:
@@ -87,7 +98,7 @@ async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
         share = body_bytes_max
     if share > body_bytes_max:
         raise _too_large(limit)
-    budget = _budgets.setdefault(exchange.caller, Budget())
+    budget = _budgets.setdefault(exchange.caller, UploadBudget())
     await budget.take(share, UPLOADS_MAX * body_bytes_max)
     arguments = Arguments()
     try:
@@ -98,10 +109,10 @@ async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
         exchange.body = b""
         yield arguments
     finally:
-        exchange.body = b""  # a generator's events, or an error's traceback, would keep the upload in memory
+        exchange.body = b""  # a generator's events would keep the upload in memory
         arguments.args.clear()
         arguments.kwargs.clear()
-        budget.give_back(share)
+        budget.end(share)
 
 
 async def _decode(exchange: Exchange, limit: int) -> Arguments:
