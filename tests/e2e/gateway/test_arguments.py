@@ -1,0 +1,144 @@
+"""Over HTTP, a service takes files and its module's own types, and reports its own errors."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import re
+import shutil
+import subprocess
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+
+import zcluster
+from tests.e2e.gateway.calling import free_port, needs_gateway
+from tests.e2e.gateway.nginx import MANUAL
+from tests.polling import until
+from zcluster.admin.deploy import deploy
+
+pytestmark = needs_gateway
+LIMIT = 5 << 20
+BYTES = "application/octet-stream"
+LABEL = "/services/Vision/label"
+PICTURE = b"\x89PNG\r\n" + bytes(range(256))
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with zcluster.LocalCluster(nodes=1, workers=1, gateway=free_port(), upload_bytes_max=LIMIT) as cluster:
+        deploy(cluster, "vision", directory=Path(__file__).parent)
+        yield cluster
+
+
+def form(**fields):
+    """Return the arguments with which a `Caller` sends a form. Bytes are files, and a list is a repeated field."""
+    parts = []
+    for name, values in fields.items():
+        for value in values if isinstance(values, list) else [values]:
+            parts.append((name, ("a.png" if isinstance(value, bytes) else None, value)))
+    request = httpx.Request("POST", "/", files=parts)
+    return {"body": request.read(), "content_type": request.headers["content-type"]}
+
+
+@pytest.mark.parametrize("method", ["one", "batch", "items"])
+@pytest.mark.parametrize("service", ["Vision", "AsyncVision"])
+def test_own_classes_and_errors_work_in_each_kind_of_method(call, service, method):
+    path = f"/services/{service}/{method}?collect=true"
+    expected = {"width": 4, "day": "2031-05-01"}
+    if method == "items":
+        expected = [expected]
+    assert call("POST", path, {"args": [{"width": 2, "day": "2031-05-06"}]}).json == {"result": expected}
+    assert call("POST", path, **form(box='{"width": 2, "day": "2031-05-06"}')).json == {"result": expected}
+    for width, status, text in [(101, 422, "TooWide: 101 is"), (13, 500, "LensBroken: cracked"), ("x", 422, "$.width")]:
+        answer = call("POST", path, {"kwargs": {"box": {"width": width}}})
+        assert answer.problem == (status, "ServiceFailed")
+        assert text in answer.json["detail"].replace("[0]", "")
+
+
+def test_the_real_error_is_logged_with_its_traceback(cluster, call):
+    assert call("POST", "/services/Vision/one", {"args": [{"width": 13}]}).json["error_type"] == "LensBroken"
+    logs = Path(cluster.directory, "logs")
+    until(lambda: any('raise LensBroken("cracked")' in log.read_text() for log in logs.glob("*.log")))
+
+
+def test_a_pydantic_model_is_validated_and_returned(call):
+    photo = {"stars": 1, "source": "https://example.org/"}
+    answer = call("POST", "/services/Vision/rate", {"args": [photo]})
+    assert answer.json == {"result": {**photo, "stars": 2, "path": "a.png"}}
+    answer = call("POST", "/services/Vision/rate", {"args": [{**photo, "stars": 0}]})
+    assert answer.status == 422
+    assert "stars Input should be greater than 0" in answer.json["detail"]
+
+
+@pytest.mark.parametrize(
+    "media_type", ["application/x-www-form-urlencoded", "text/plain", BYTES, "multipart/form-data"]
+)
+def test_json_that_needs_or_allows_no_conversion_arrives_as_it_came(call, media_type):
+    args = ["many", 3, {"size": 1, "other": 2}, {"height": 2**70}, "dGVh"]
+    assert call("POST", "/services/Vision/loosely", {"args": args}, content_type=media_type).json["result"] == repr(
+        args
+    )
+
+
+def test_results_that_cannot_be_sent_are_errors(call):
+    answer = call("POST", "/services/Vision/opaque")
+    assert (answer.problem, answer.json["outcome"]) == ((502, "WrongType"), "applied")
+    assert call("POST", "/services/Vision/endless?collect=true").problem == (400, "TooLarge")
+
+
+@pytest.mark.parametrize("content", [PICTURE, b"", b'{"args": [1]}', pickle.dumps(Path("a"))], ids=len)
+def test_a_file_comes_and_goes_unchanged(call, content):
+    assert call("POST", "/services/Vision/mirror?file=true", content, accept=BYTES).body == content[::-1]
+    assert call("POST", "/services/Vision/mirror", **form(picture=content), accept=BYTES).body == content[::-1]
+
+
+@pytest.mark.parametrize("pictures", [[b"1"], [b"1", b"\xff"]], ids=len)
+def test_the_fields_of_a_form_follow_the_annotations(call, pictures):
+    fields = form(pictures=pictures, title="1984", box=b'{"width": 3}', is_public="false", note="7")
+    assert call("POST", "/services/Vision/album", **fields).json["result"] == repr([pictures, "1984", 3, False, "7"])
+
+
+def test_bad_uploads_are_refused_before_the_call(call):
+    whole = form(picture=PICTURE)
+    for status, request in [
+        (422, form(picture=PICTURE, top="many")),
+        (422, form(picture=[PICTURE, PICTURE])),
+        (400, {**whole, "body": whole["body"][:-20]}),
+        (400, {**whole, "body": PICTURE}),
+        (400, {**whole, "content_type": "multipart/form-data"}),
+        (400, {"body": PICTURE}),
+        (413, form(picture=["x"] * 1_001)),
+        (413, {"body": bytes(LIMIT + 1), "content_type": BYTES}),
+    ]:
+        answer = call("POST", LABEL, **request)
+        assert (answer.status, answer.json["outcome"]) == (status, "not_applied"), answer
+
+
+def test_many_uploads_take_bounded_memory(cluster, call):
+    process = psutil.Process(cluster.status()["gateway"]["pid"])
+    whole = form(picture=os.urandom(LIMIT - 1_000))
+    requests = [(200, whole), (200, {**whole, "content_type": BYTES}), (400, {**whole, "body": whole["body"][:-20]})]
+
+    def upload(number):
+        status, request = requests[number % 3]
+        assert call("POST", LABEL, **request).status in (status, 429)
+        return process.memory_info().rss
+
+    before = upload(0)
+    with ThreadPoolExecutor(60) as threads:
+        assert max(threads.map(upload, range(60))) - before < 35 * LIMIT
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+def test_the_uploads_of_the_manual(call, tmp_path):
+    (tmp_path / "cat.png").write_bytes(PICTURE)
+    script = "\n".join(re.findall(r"^curl .*cat\.png.*$", MANUAL.read_text(), re.MULTILINE))
+    variables = {"URL": f"http://127.0.0.1:{call.port}/v1", "AUTH": f"Authorization: Bearer {call.token}"}
+    environment = {**os.environ, **variables, "no_proxy": "*"}
+    output = subprocess.check_output(["bash", "-ec", script], cwd=tmp_path, env=environment, timeout=120)
+    assert output == b'{"result":[%d,1]}{"result":[%d,3]}' % (zlib.crc32(PICTURE), zlib.crc32(PICTURE))

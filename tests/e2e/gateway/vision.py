@@ -1,0 +1,99 @@
+"""Services with classes of their own, which the gateway cannot import."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass
+from datetime import date
+from pathlib import Path
+from typing import TypedDict
+
+import pydantic
+
+import zcluster
+
+
+class TooWide(ValueError):
+    def __init__(self, *, width):  # pickle cannot make it again
+        super().__init__(f"{width} is too wide")
+
+
+class LensBroken(Exception):
+    pass
+
+
+@dataclass
+class Box:
+    width: int
+    day: date = date(2030, 1, 2)
+
+    def doubled(self):
+        if self.width == 13:
+            raise LensBroken("cracked")
+        if self.width > 100:
+            raise TooWide(width=self.width)
+        return Box(2 * self.width, self.day.replace(day=1))
+
+
+class Photo(pydantic.BaseModel):
+    stars: int = pydantic.Field(gt=0)
+    source: pydantic.HttpUrl
+    path: Path = Path("a.png")
+
+
+class Options(TypedDict):
+    size: int
+
+
+@zcluster.service
+class Vision:
+    def label(self, picture: bytes, top: int = 1):
+        return [zlib.crc32(picture), top]
+
+    def mirror(self, picture: bytes) -> bytes:
+        return picture[::-1]
+
+    def album(self, pictures: list[bytes], title: str, box: Box, is_public: bool, note):
+        return repr([pictures, title, box.width, is_public, note])
+
+    def loosely(self, count: int, scale: float, options: Options, box: Box, picture: bytes):
+        return repr([count, scale, options, box, picture])
+
+    def rate(self, photo: Photo) -> Photo:
+        return photo.model_copy(update={"stars": photo.stars + 1})
+
+    def opaque(self):
+        return object()
+
+    def one(self, box: Box) -> Box:
+        return box.doubled()
+
+    @zcluster.batched
+    def batch(self, box: list[Box]) -> list[Box]:
+        return [each.doubled() for each in box]
+
+    def items(self, box: Box):
+        yield box.doubled()
+        return object()
+
+    def endless(self):
+        while True:
+            yield "x" * 100_000
+
+
+@zcluster.service
+class AsyncVision:
+    async def one(self, box: Box) -> Box:
+        return box.doubled()
+
+    @zcluster.batched
+    async def batch(self, box: list[Box]) -> list[Box]:
+        return [each.doubled() for each in box]
+
+    async def items(self, box: Box):
+        yield box.doubled()
+
+
+@zcluster.job
+def echo_message(name):
+    return zcluster.current_job().receive(name)
