@@ -32,6 +32,6 @@ def test_requests_are_counted_by_method_route_and_status():
         }
         durations = samples("zcluster_gateway_request_seconds")
         assert {labels: sum(value.counts) for labels, value in durations.items()} == samples()
-        assert "6 requests · 4 with 4xx · 0 with 5xx" in z("--name", str(cluster.directory), "status").stdout
+        assert "6 requests · 4 with 4xx · 0 with 5xx" in z("-c", str(cluster.directory), "status").stdout
         cluster.restart("gateway")
         assert samples() == {}
