@@ -1,6 +1,7 @@
 """When a dead child starts again. Pure: times are handed in.
 
 a death that was asked for     a node stays down until `start`; a worker or the router starts at once
+exit 0 of a worker             a command such as `config set` has told it to finish: it starts at once
 exit 75 of a worker            a user's module has changed: it asks for a fresh start, at once
 exit 73                        a full disk: it starts again when there is room (`has_room`). A worker says so of what
                                keeps it from writing to the run directory; where there is room, that is any other death
@@ -71,7 +72,7 @@ def asks_again(kind: str, code: int | None) -> bool:
     >>> asks_again("worker", EXIT_MODULE_CHANGED), asks_again("replica", EXIT_MODULE_CHANGED)
     (True, False)
     """
-    return kind == "worker" and code == EXIT_MODULE_CHANGED
+    return kind == "worker" and code in (0, EXIT_MODULE_CHANGED)
 
 
 def is_disk_full(kind: str, code: int | None, error_text: str | None) -> bool:

@@ -16,6 +16,7 @@ from zcluster.admin.deploy import deploy
 from zcluster.cli.apps import _lines
 from zcluster.status.records import MethodStatus
 from zcluster.system.process import log_path
+from zcluster.tasks.running import FINISH
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +110,14 @@ def test_an_error_has_its_traceback_in_the_log_and_the_status(cluster: zcluster.
     until(lambda: "in find_rate" in log_path(cluster.directory, "jobs").read_text())
     shown = "\n".join(_lines(describe_apps(cluster)[0], "zcluster"))
     assert "quote: 1 call, 1 error" in shown and "KeyError('tea')" in shown
+
+
+def test_a_worker_that_is_told_to_finish_has_not_crashed(cluster: zcluster.LocalCluster) -> None:
+    """`config set` sends this signal itself, without the supervisor."""
+    until(lambda: cluster.describe().services[0].pids)
+    before = cluster.describe()
+    assert before.workers[0].pid is not None
+    os.kill(before.workers[0].pid, FINISH)
+    until(lambda: cluster.describe().services[0].pids not in ([], before.services[0].pids))
+    after = cluster.describe()
+    assert (after.workers[0].restarts, after.services[0].restarts) == (0, before.services[0].restarts)

@@ -33,7 +33,7 @@ function drawMethods() {
 function drawMethod(table, body, method) {
   const {recent, last_error: error} = method;
   const times = [recent.wait_mean_seconds, recent.run_mean_seconds, recent.latency_p50_seconds, recent.latency_p99_seconds];
-  const texts = [...times.map(latency), ...[method.calls, method.errors, method.unserved].map(figure), new Date(method.last_call_ms).toLocaleString()];
+  const texts = [...times.map(latency), ...[method.calls, method.errors, method.unserved].map(figure), callTime(method.last_call_ms)];
   const row = stackedRow(table, make("th", {scope: "row"}, make("bdi", {}, method.name)), ...texts.map(text => make("td", {}, text)));
   if (!row.isEqualNode(body.rows[0])) body.rows[0].replaceWith(row);
   if (!error) {
@@ -45,8 +45,13 @@ function drawMethod(table, body, method) {
   }
   const details = body.querySelector("details");
   if (details.open) return;  // the error that is being read stays
-  details.firstChild.textContent = `Latest error, ${new Date(error.at_ms).toLocaleString()}: ${error.text}`;
+  details.firstChild.textContent = `Latest error, ${callTime(error.at_ms)}: ${error.text}`;
   details.lastChild.textContent = error.traceback || "No traceback is kept here. `zcluster logs` has those that the method has raised.";
+}
+
+function callTime(ms) {
+  const time = new Date(ms);
+  return time.toDateString() === new Date().toDateString() ? time.toLocaleTimeString() : time.toLocaleString();
 }
 
 function replicasText({replicas, replicas_min: least, replicas_max: most}) {
