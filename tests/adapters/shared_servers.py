@@ -59,9 +59,9 @@ def protected_servers(directory: Path) -> Iterator[Servers]:
                 lifecycle.down(cluster["cluster"], 0, purge=True)
 
 
-def command(line: str, code: int = 0) -> str:
+def command(line: str, code: int = 0, stdin: str = "") -> str:
     """Run a command in this process, and return all its output."""
-    done = CliRunner().invoke(root, line.split())
+    done = CliRunner().invoke(root, line.split(), input=stdin)
     assert done.exit_code == code and SECRET not in done.output, f"{line}: {done.exit_code}: {done.output}"
     return done.output
 

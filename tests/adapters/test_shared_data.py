@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import pickle
 import sys
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import chdir, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -15,11 +16,15 @@ import psutil
 import pytest
 
 import zcluster
+from tests.adapters.certificates import certify
 from tests.adapters.etcd_nodes import EtcdNodes, free_ports
 from tests.adapters.shared_servers import SECRET, Servers, command, program, protected_servers
 from tests.polling import until
 from zcluster import config
 from zcluster.admin.cluster import Cluster
+from zcluster.cli.events import sentence
+from zcluster.dashboard.server import ANSWERS, Dashboard
+from zcluster.dashboard.view import Language
 from zcluster.system import shared_data
 
 SHOP = """
@@ -105,6 +110,14 @@ def test_the_tools_show_the_shared_data(host: Cluster) -> None:
     with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request("GET", "/v1/kv/booked", headers={"Authorization": f"Bearer {token}"})
         assert connection.getresponse().read() == b"tea"
+
+
+def test_the_dashboard_shows_the_shared_data(host: Cluster) -> None:
+    with Dashboard(host, Language("zcluster", sentence), 0) as dashboard:
+        state = dashboard.state()
+        streams = ANSWERS["/streams"](dashboard, {})
+    assert "shop:bill" in repr(state) and "'streams': 1" in repr(state) and "books" in repr(streams)
+    assert SECRET not in repr((state, streams))
 
 
 def test_each_host_has_its_own_services(servers: Servers, host: Cluster) -> None:
@@ -200,6 +213,15 @@ def test_status_warns_before_history_fills_etcd(servers: Servers, tmp_path: Path
     command("-c small down")
 
 
+def test_files_for_tls_are_found_from_any_directory(servers: Servers, tmp_path: Path) -> None:
+    certificate, key = certify(tmp_path / "server")
+    with EtcdNodes(tmp_path, 1, "--cert-file", certificate, "--key-file", key, tls=f"ca={certificate}") as etcd:
+        command(f"-c tls up -n 1 -w 0 --kv {etcd.address.replace(certificate, os.path.relpath(certificate))}")
+        with chdir("/"):
+            assert problems(named("tls")) == []
+    command("-c tls down")
+
+
 def test_a_host_outlasts_absent_servers(servers: Servers, host: Cluster) -> None:
     servers.etcd.kill(0)
     servers.nats.stop(0)
@@ -212,6 +234,7 @@ def test_a_host_outlasts_absent_servers(servers: Servers, host: Cluster) -> None
         command("down --timeout 1s")
         command("up")
         assert "6" in command("submit math:factorial 3")
+        assert "default" in command("call Desk host")
     finally:
         servers.etcd.start(0)
         servers.nats.start()

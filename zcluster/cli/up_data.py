@@ -94,8 +94,9 @@ def _announce(app: App, cluster: Cluster, present: Addresses | None, wanted: Add
     if present == OWN_DATA:
         if contents := _own_contents(cluster):
             app.warn(
-                f'cluster "{cluster.name}" has data of its own, which will be hidden: {contents}. It stays on disk, '
-                f"and `{app.command} up --own-data` shows it again. To copy it, use `backup` and `restore`"
+                f'the data in cluster "{cluster.name}" itself will be hidden: {contents}. It stays on disk, '
+                f"and `{app.command} up --own-data` shows it again. Of that data, etcd and NATS have only "
+                "what you have restored to them from a backup"
             )
     elif present is not None:
         for old, new in ((present.kv, wanted.kv), (present.streams, wanted.streams)):
@@ -124,4 +125,4 @@ def _own_contents(cluster: Cluster) -> str:
                 "stream": len(client.streams(timeout=ANSWER_S)),
             }
             return ", ".join(plural(count, noun) for noun, count in counts.items() if count)
-    return "all keys, jobs and streams that its nodes hold"
+    return "any keys, jobs and streams that its nodes hold"
