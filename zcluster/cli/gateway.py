@@ -27,6 +27,7 @@ PORT = 8750
 @click.option("--streams", metavar="ADDRESS", help="Keep the streams in NATS JetStream, at nats://….")
 @click.option("--receipts-bytes-max", metavar="SIZE", help="Budget of the receipts, in place of the cluster's setting.")
 @click.option("--receipt-seconds", metavar="N", help="Retention of a receipt, in place of the cluster's setting.")
+@click.option("--upload-bytes-max", metavar="SIZE", help="Largest upload, in place of the cluster's setting.")
 @pass_app
 def gateway(app: App, port: int, host: str, kv: str | None, streams: str | None, **settings: str | None) -> None:
     """Serve the store, streams, jobs and services over HTTP, until Ctrl-C.

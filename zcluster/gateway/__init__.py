@@ -43,13 +43,20 @@ __all__ = ["app"]
 SERVER_PACKAGES = ("starlette", "uvicorn", "httptools")
 
 
-def app(client: Client, *, receipts_bytes_max: int | None = None, receipt_seconds: int | None = None) -> Gateway:
+def app(
+    client: Client,
+    *,
+    receipts_bytes_max: int | None = None,
+    receipt_seconds: int | None = None,
+    upload_bytes_max: int | None = None,
+) -> Gateway:
     """Return the gateway as an ASGI application, to run in any ASGI server or to mount in another application.
 
     Args:
         client: The client whose store, streams, jobs and services it offers. The caller closes it.
         receipts_bytes_max: Replaces the setting of this name. A client of etcd alone has no settings.
         receipt_seconds: Replaces the setting of this name.
+        upload_bytes_max: Replaces the setting of this name.
 
     Raises:
         NotSupported: The extra `gateway` is not installed.
@@ -58,7 +65,12 @@ def app(client: Client, *, receipts_bytes_max: int | None = None, receipt_second
     require_packages("starlette")
     from zcluster.gateway.application import Gateway
 
-    return Gateway(client, receipts_bytes_max=receipts_bytes_max, receipt_seconds=receipt_seconds)
+    return Gateway(
+        client,
+        receipts_bytes_max=receipts_bytes_max,
+        receipt_seconds=receipt_seconds,
+        upload_bytes_max=upload_bytes_max,
+    )
 
 
 def require_packages(*names: str) -> None:

@@ -42,6 +42,7 @@ class Terms(NamedTuple):
 
     receipts_bytes_max: int
     receipt_seconds: int
+    upload_bytes_max: int
 
     @property
     def period_s(self) -> int:
@@ -87,7 +88,8 @@ class Budget:
                 with suppress(Error, OSError):  # the last valid settings stay
                     self._watch.refresh()
                 settings = self._watch.spec.settings
-            self._terms = Terms(settings.receipts_bytes_max, settings.receipt_seconds)._replace(**self._overrides)
+            terms = Terms(settings.receipts_bytes_max, settings.receipt_seconds, settings.upload_bytes_max)
+            self._terms = terms._replace(**self._overrides)
             asyncio.get_running_loop().call_soon(self._forget_terms)
         return self._terms
 

@@ -73,7 +73,6 @@ class Exchange:
         query: An instance of the route's `query`.
         body: The body, once it has been read.
         answer_headers: Further headers for a successful answer.
-        upload_bytes_max: The gateway's own limit, if it does not follow the cluster's setting.
     """
 
     def __init__(
@@ -97,7 +96,6 @@ class Exchange:
         self.body = b""
         self.answer_headers: list[tuple[bytes, bytes]] = []
         self._has_waited = False
-        self.upload_bytes_max: int | None = None
 
     def header(self, name: bytes) -> str | None:
         """Return the value of a header, whose name is given in lower case."""

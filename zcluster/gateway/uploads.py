@@ -91,7 +91,7 @@ async def read_arguments(exchange: Exchange) -> Arguments:
 @asynccontextmanager
 async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
     """Read an upload, which counts against the budget until the block ends. Raises: Problem."""
-    limit = exchange.upload_bytes_max or exchange.client.kv.backend.current_settings().upload_bytes_max
+    limit = exchange.caller.budget.terms().upload_bytes_max
     body_bytes_max = max(limit, JSON_BYTES_MAX)  # the body may turn out to be JSON
     share = exchange.announced_bytes()
     if share is None:

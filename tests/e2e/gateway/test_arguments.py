@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pickle
 import re
@@ -20,6 +21,7 @@ from tests.e2e.gateway.calling import free_port, needs_gateway
 from tests.e2e.gateway.nginx import MANUAL
 from tests.polling import until
 from zcluster.admin.deploy import deploy
+from zcluster.gateway import app
 
 pytestmark = needs_gateway
 LIMIT = 5 << 20
@@ -117,6 +119,20 @@ def test_bad_uploads_are_refused_before_the_call(call):
     ]:
         answer = call("POST", LABEL, **request)
         assert (answer.status, answer.json["outcome"]) == (status, "not_applied"), answer
+
+
+def test_a_gateways_own_limit_holds_for_a_body_of_unknown_length(client, call):
+    async def upload(size):
+        async def chunks():
+            for _ in range(size):
+                yield b"x"
+
+        transport = httpx.ASGITransport(app(client, upload_bytes_max=10))
+        headers = {"authorization": f"Bearer {call.token}", "content-type": BYTES}
+        async with httpx.AsyncClient(transport=transport, base_url="http://gateway/v1", headers=headers) as web:
+            return (await web.post(LABEL, content=chunks())).status_code
+
+    assert [asyncio.run(upload(size)) for size in (10, 11)] == [200, 413]
 
 
 def test_many_uploads_take_bounded_memory(cluster, call):
