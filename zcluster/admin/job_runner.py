@@ -41,7 +41,7 @@ from zcluster.jobs.processes import NotReady
 from zcluster.system import deployments, log_streams
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
-from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.protocol import OUTPUT_JOBS_LOG, PROTOCOL
 from zcluster.text.escaping import escape_lines
 from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner
@@ -234,6 +234,7 @@ def main(arguments: list[str]) -> int:
                 start=start,
             )
             opened.callback(fork.close)
+            fork.program.output_mode = OUTPUT_JOBS_LOG  # or `zcluster logs` would have each line twice
             application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
             if is_deploy:
                 application.prepare(report_progress)

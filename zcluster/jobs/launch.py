@@ -26,7 +26,7 @@ from zcluster.jobs.records import HOOK_PREFIX
 from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
-from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, OUTPUT_CLIENT_LOG, REPORT_DEATH
+from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, REPORT_DEATH
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -47,9 +47,6 @@ class Fork:
         max_jobs: a process is replaced after this many runs; 0 means never.
         grace_s: the time that a worker which is being stopped gives a running job.
 
-    Attributes:
-        has_log: this program prints into a log of the cluster, so the workers need not log the output of its jobs.
-
     Raises:
         LimitReached: The operating system refuses to create the copy or its socket.
     """
@@ -67,7 +64,6 @@ class Fork:
         self.workers = workers
         self.max_jobs = max_jobs
         self.grace_s = grace_s
-        self.has_log = False
         if functions is not None:
             _use_loader(lambda: functions)
         self.program = UnchangingProgram(max_jobs or None)
@@ -182,8 +178,7 @@ class Launchers:
             assert self._cluster is not None
             self._pool = TaskPool(self._cluster, fork.program)
             self._pool.task_options = replace(self._pool.task_options, extra=((GRACE, int(fork.grace_s * SECOND)),))
-            if fork.has_log:
-                self._pool.task_options = replace(self._pool.task_options, output=OUTPUT_CLIENT_LOG)
+            self._pool.task_options = replace(self._pool.task_options, output=fork.program.output_mode)
         if self._cluster is None:
             extra = ((JOB_STORE, store.hex()), (ONE_THREAD, _need_one_thread(functions)))
             self._pool = self._pool.options()  # a view, so that the program's tasks keep their options

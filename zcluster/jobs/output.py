@@ -25,6 +25,7 @@ from zcluster.errors import StorageError
 from zcluster.jobs.info import OutputLine
 from zcluster.jobs.records import reference
 from zcluster.jobs.run import Run, current
+from zcluster.system.run_files import append_to_log
 
 LOG: Final = "logs/job-output.log"
 UNFINISHED_CHARACTERS_MAX: Final = 64 << 10
@@ -39,7 +40,7 @@ class Recorder:
     """Copies the lines of this process's jobs to the log of the cluster in `directory`."""
 
     def __init__(self, directory: str) -> None:
-        self._path = os.path.join(directory, LOG)
+        self._path = Path(directory, LOG)
 
     def tap(self, stream: TextIO) -> None:
         """Record what is written to a text stream. The object stays the same, since log handlers hold on to it."""
@@ -67,16 +68,10 @@ class Recorder:
             run._unfinished_lines.clear()
 
     def _append(self, run: Run, lines: list[str]) -> None:
-        """Append lines in one write. The file is opened each time, because it may have been renamed."""
         label = _label(run.queue, run.id, run._journal.record.created)
         now = round(time.time(), 3)
         entries = "".join(json.dumps([label, now, run.attempt, line]) + "\n" for line in lines)
-        with suppress(OSError):  # a full disk must not fail the job
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-            try:
-                os.write(descriptor, entries.encode())
-            finally:
-                os.close(descriptor)
+        append_to_log(self._path, entries.encode())
 
 
 @cache

@@ -252,7 +252,7 @@ class ClusterLauncher:
         spec = self._tasks.spec
         blueprint = self._blueprint._replace(number=number)
         entry = lifetime.Entry(self._program, run_replica, (blueprint,), {}, blueprint.name)
-        options = Options(extra=((GRACE, int(self._blueprint.grace_s * SECOND)),))
+        options = Options(output=self._program.output_mode, extra=((GRACE, int(self._blueprint.grace_s * SECOND)),))
         record, ownership = lifetime.launch(self._tasks, self._cls, entry, options, ())
         actor = ClusterRef(spec.directory, record.id, "", record.class_name, (), 0)
         actor.ownership = ownership

@@ -60,7 +60,7 @@ from zcluster.shipping.setup.module_reach import EVERY
 from zcluster.shipping.setup.own_modules import is_own_function
 from zcluster.shipping.setup.preparation import SetupDescriber, key_of
 from zcluster.shipping.setup.settings import Probe
-from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
+from zcluster.tasks.protocol import DEFAULT, NAME_MAX, OUTPUT_LINES, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
 from zcluster.transport import liveness
 
@@ -157,6 +157,8 @@ class Program:
     _current: Program | None = None
     is_self_contained = False
     """Its runners need nothing of the cluster's Python; see `unchanging`."""
+    output_mode = OUTPUT_LINES
+    """The `output` option for the jobs and replicas of a deployed program."""
 
     def __init__(
         self,

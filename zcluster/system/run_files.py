@@ -125,6 +125,16 @@ def is_same(path: Path, descriptor: int) -> bool:
         return False
 
 
+def append_to_log(path: Path, lines: bytes) -> None:
+    """Append to a log that others write too, and may rename. Errors are ignored, so that a full disk stops no work."""
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        try:
+            os.write(descriptor, lines)
+        finally:
+            os.close(descriptor)
+
+
 def rotate_log(path: Path, bytes_max: int = LOG_BYTES_MAX) -> bool:
     """Bound a log that other processes have open for appending: keep its end in `<name>.1`, then empty it.
 

@@ -127,7 +127,7 @@ REFERENCE: Final = b"\x01"
 OUTPUT_LOG: Final = 0  # nowhere else
 OUTPUT_LINES: Final = 1  # to the client, unchanged
 OUTPUT_PREFIX: Final = 2  # to the client, each line prefixed with the worker's name
-OUTPUT_CLIENT_LOG: Final = 3  # only to the client, which has a log of its own. Older workers take it for OUTPUT_LINES
+OUTPUT_JOBS_LOG: Final = 3  # instead, only to the log of the job runners. Older workers take it for OUTPUT_LINES
 OUTPUT_READ_BYTES: Final = 64 << 10
 """A client sends OUTPUT_READ each time it has read this much output. Without it the router holds further output."""
 

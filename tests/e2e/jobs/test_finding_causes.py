@@ -138,6 +138,12 @@ def test_output_has_each_attempt_and_the_logs_have_each_line_once(client: Client
     assert shell(client, "jobs", "output", job.id).count(f"printer {SHOWN_MARKUP}") == 2
 
 
+def test_logs_have_each_line_of_a_replica_once(client: Client) -> None:
+    client.service("Model").say("hello from a replica").result(WAIT_S)
+    until(lambda: "hello from a replica" in shell(client, "logs", "jobs", "-n", "100000"), WAIT_S)
+    assert shell(client, "logs", "-n", "100000").count("hello from a replica") == 1
+
+
 def test_output_tells_overlapping_jobs_apart_and_outlasts_a_kill(client: Client) -> None:
     jobs = [*client.jobs.enqueue_many("shop:greet", zip("ab")), client.jobs.enqueue("shop:crash")]
     for job in jobs:
@@ -219,6 +225,13 @@ def test_page_shows_the_cause_of_a_failure_a_lag_and_a_slow_method(page: Page, c
 
     for cause in ("catching up by", "per record", "no progress", "KeyError: 'currency'"):
         page.see("#backlogs", cause)
+
+    client.service("Model").say("quickly").result(WAIT_S)
+    client.service("Model").predict().result(WAIT_S)
+    page.see("#methods", "Model.predict")
+    rows = page.ask("[...document.querySelectorAll('#methods tbody tr')].map(r => [...r.cells].map(c => c.innerText))")
+    mean_runs = {name: run for name, _wait, run, *_ in rows}
+    assert float(mean_runs["Model.predict"].removesuffix(" s")) >= 1.2 and "Model.say" in mean_runs
 
 
 @needs_browser

@@ -84,8 +84,8 @@ def book(batch: Any) -> None:
 
 @zcluster.service
 class Model:
-    def ping(self) -> None:
-        print("pinged")
+    def say(self, text: str) -> None:
+        print(text)
 
     def predict(self) -> None:
         time.sleep(1.2)

@@ -155,7 +155,7 @@ class AsyncGroup(BaseGroup):
 
     async def trend(self, seconds: float = DEFAULT_S) -> Trend:
         """See Group.trend."""
-        client = self._stream.client
+        client = cast("AsyncClient", self._stream.client)
         read = partial(lag.read, self._stream.backend, self._keys, client.systems.tasks.spec)
         return await run_async(client.kv, measure(read, seconds))
 

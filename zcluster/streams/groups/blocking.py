@@ -199,7 +199,7 @@ class Group(BaseGroup):
 
     def trend(self, seconds: float = DEFAULT_S) -> Trend:
         """Watch the group's lag for `seconds`, and return whether it is catching up, and why it lags."""
-        client = self._stream.client
+        client = cast("Client", self._stream.client)
         read = partial(lag.read, self._stream.backend, self._keys, client.systems.tasks.spec)
         return run(client.kv, measure(read, seconds))
 

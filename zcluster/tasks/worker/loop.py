@@ -87,7 +87,7 @@ class Worker:
         self._reactor = Reactor()
         self._inbox = inbox = Inbox()
         self._outbox = outbox = Outbox(self._send)
-        self._relay = OutputRelay(name, inbox, outbox)
+        self._relay = OutputRelay(name, inbox, outbox, spec.path / "logs" / "jobs.log")
         self._runners = runners = Runners(
             spec, name, record, inbox, outbox, self._reactor, self._on_runner_event, zygote_connection
         )

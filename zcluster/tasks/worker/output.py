@@ -2,6 +2,8 @@
 
 runner --pipes--> OutputPipes.read --whole lines--> OutputRelay --> the worker's own stdout and stderr
                                                                 --> Outbox, unless the task's options say "log"
+
+The output of a deployed module goes only to the log of the job runners.
 """
 
 from __future__ import annotations
@@ -10,9 +12,11 @@ import os
 import select
 from contextlib import suppress
 from datetime import datetime
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from zcluster.system import log_streams
+from zcluster.system.run_files import append_to_log
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import FailedRun, Failure, log_entry
 from zcluster.tasks.worker.inbox import Inbox, Task
@@ -92,7 +96,8 @@ class OutputPipes:
 class OutputRelay:
     """Writes output and failed runs to the worker's log, and queues them for the router."""
 
-    def __init__(self, worker: str, inbox: Inbox, outbox: Outbox) -> None:
+    def __init__(self, worker: str, inbox: Inbox, outbox: Outbox, jobs_log: Path) -> None:
+        self._jobs_log = jobs_log
         self._worker = worker
         self._inbox = inbox
         self._outbox = outbox
@@ -104,9 +109,11 @@ class OutputRelay:
             pipes.mode = p.OUTPUT_LOG if context is None else context.options.output
             pipes.client = writer.assignment.id.client
         for stream, lines in output:
-            if pipes.mode != p.OUTPUT_CLIENT_LOG:
-                with suppress(OSError):
-                    log_streams.write(stream, lines)
+            if pipes.mode == p.OUTPUT_JOBS_LOG:
+                append_to_log(self._jobs_log, lines)
+                continue
+            with suppress(OSError):
+                os.write(stream, lines)
             if pipes.mode != p.OUTPUT_LOG:
                 if pipes.mode == p.OUTPUT_PREFIX:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))
