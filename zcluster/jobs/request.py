@@ -240,7 +240,7 @@ class Template:
         if parent is not None:
             record = replace(record, parent=parent)
         if (spans := tracing.active()) is not None:
-            record = replace(record, trace=spans.create_job(tracing.JobName(self.queue, record.function, job_id)))
+            record = replace(record, trace=spans.create_job(self.queue, record.function, job_id))
         others: tuple[tuple[str, bytes], ...] = ()
         if len(arguments) > INLINE_BYTES_MAX:
             check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)

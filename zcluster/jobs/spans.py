@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from zcluster.jobs.journal import Journal
 from zcluster.jobs.transitions import Raised
-from zcluster.tracing import JobName
 
 if TYPE_CHECKING:
     from zcluster.jobs.execute import Report
@@ -20,7 +19,9 @@ def run_span(spans: Spans, journal: Journal) -> Iterator[Span]:
     """Surround a run. Only a run that is stopped, as by its timeout, leaves the block with an exception."""
     record = journal.record
     span = spans.run_job(
-        JobName(journal.keys.queue, record.function, journal.id),
+        journal.keys.queue,
+        record.function,
+        journal.id,
         record.trace,
         attempt=record.attempt,
         queued=record.queued,

@@ -19,7 +19,7 @@ import sys
 import threading
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.platform.clock import monotonic
 
@@ -37,12 +37,6 @@ _GLOBAL_PROVIDERS: Final = {
 }
 
 _own_provider: Any = None
-
-
-class JobName(NamedTuple):
-    queue: str
-    function: str
-    id: str
 
 
 def active() -> Spans | None:

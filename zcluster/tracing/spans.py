@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.trace import SpanKind
 
-from zcluster.tracing import JobName, ids
+from zcluster.tracing import ids
 from zcluster.version import __version__
 
 SYSTEM: Final = "zcluster"
@@ -135,21 +135,23 @@ class Spans:
         span = self._tracer.start_span("HTTP" if method == OTHER else method, parent, kind, attributes)
         return Span(span, context.set_value(_SERVING, span, parent))
 
-    def create_job(self, job: JobName) -> bytes:
+    def create_job(self, queue: str, function: str, job_id: str) -> bytes:
         """Record the creation of a job, and return the carrier for its runs."""
-        attributes = _job_attributes("create", job)
-        span = self._start(f"create {job.function}", SpanKind.PRODUCER, context.get_current(), attributes)
+        attributes = _job_attributes("create", queue, function, job_id)
+        span = self._start(f"create {function}", SpanKind.PRODUCER, context.get_current(), attributes)
         span.end()
         return span.carrier()
 
-    def run_job(self, job: JobName, carrier: bytes, *, attempt: int, queued: int, is_first: bool) -> Span:
+    def run_job(
+        self, queue: str, function: str, job_id: str, carrier: bytes, *, attempt: int, queued: int, is_first: bool
+    ) -> Span:
         """Start the span of one run. Without a carrier, the job's first run is the parent of its later ones."""
-        name = f"process {job.function}"
-        attributes = {**_job_attributes("process", job), "zcluster.job.attempt": attempt}
+        name = f"process {function}"
+        attributes = {**_job_attributes("process", queue, function, job_id), "zcluster.job.attempt": attempt}
         start = partial(self._start, name, SpanKind.CONSUMER, attributes=attributes)
         if carrier or not self._chooses_ids:
             return start(_extract(carrier))
-        root = ids.derive(f"{job.queue} {job.id} {queued}")
+        root = ids.derive(f"{queue} {job_id} {queued}")
         if is_first:
             token = ids.chosen.set(root)
             try:
@@ -190,14 +192,14 @@ def choose(own_provider: TracerProvider | None) -> Spans | None:
     return None if provider is None else _spans_of(provider)
 
 
-def _job_attributes(operation: str, job: JobName) -> Attributes:
+def _job_attributes(operation: str, queue: str, function: str, job_id: str) -> Attributes:
     return {
         "messaging.system.name": SYSTEM,
         "messaging.operation.name": operation,
         "messaging.operation.type": operation,
-        "messaging.destination.name": job.function,
-        "messaging.message.id": job.id,
-        "zcluster.job.queue": job.queue,
+        "messaging.destination.name": function,
+        "messaging.message.id": job_id,
+        "zcluster.job.queue": queue,
     }
 
 
