@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.adapters.mounted_gateway import mounted
+from tests.adapters.mounted_gateway import hold_back_watches, mounted
+from tests.depth import SEED, deep
 from tests.e2e.gateway.calling import needs_gateway, with_data
+from tests.e2e.gateway.histories import check_applied_once
+from zcluster.gateway import tokens
 
 pytestmark = [pytest.mark.slow, needs_gateway]
 
@@ -42,3 +45,39 @@ def test_nats_is_followed_and_refuses_what_it_cannot_apply_once(connect):
         with call.events("/streams/orders", last_event_id="0") as events:
             assert call("POST", "/streams/orders?key=k", b"b").json == {"offset": 1}
             assert [event.data["value"] for event in with_data(events, 1)] == ["b"]
+
+
+def test_generated_requests_apply_once_through_two_gateways_on_etcd(connect):
+    client = connect("etcd")
+    with mounted(client) as call, mounted(client) as other:
+        check_applied_once(client, [call, other._replace(token=call.token)], SEED, deep(30), has_streams=False)
+
+
+def test_gateways_on_etcd_share_a_budget(connect):
+    client = connect("etcd")
+    client.kv.delete_prefix("zcluster/gateway/")
+    settings = {"receipts_bytes_max": 1_200, "receipt_seconds": 600}
+    with mounted(client, **settings) as call, mounted(client, **settings) as other:
+        callers = [call, other._replace(token=call.token)] * 3
+        statuses = [caller("PUT", "/kv/a", b"", idempotency_key=str(key)).status for key, caller in enumerate(callers)]
+        assert statuses == [200] * 4 + [429] * 2
+        assert call("PUT", "/kv/a", b"", idempotency_key="1").status == 200
+        assert call("DELETE", "/kv/a", idempotency_key="delete").status == 204
+    assert all(0 < client.kv.ttl(key) <= 600 for key in client.kv.list("zcluster/gateway/receipts/"))
+
+
+def test_a_removed_token_writes_neither_to_etcd_nor_to_nats(connect, monkeypatch):
+    hold_back_watches(monkeypatch)
+    client = connect("nats")
+    comparisons = [{"key": f"absent{number}", "exists": False} for number in range(128)]
+    requests = [
+        ("PUT", "/kv/late", b""),
+        ("POST", "/streams/late", b""),
+        ("POST", "/jobs", {"function": "shop:send"}),
+        ("POST", "/transactions", {"compare": comparisons, "then": [{"op": "delete", "key": "late"}]}),
+    ]
+    with mounted(client) as call:
+        assert [call(*request).status for request in requests] == [200, 200, 202, 200]
+        tokens.remove(client.kv, tokens.name_in(call.token.encode()))
+        assert [call(*request).status for request in requests] == [401] * 4
+    assert (client.kv.get("late"), client.stream("late").info().end) == (None, 1)

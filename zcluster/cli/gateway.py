@@ -29,7 +29,7 @@ PORT = 8750
 @click.option("--receipt-seconds", metavar="N", help="Retention of a receipt, in place of the cluster's setting.")
 @click.option("--upload-bytes-max", metavar="SIZE", help="Largest upload, in place of the cluster's setting.")
 @pass_app
-def gateway(app: App, port: int, host: str, kv: str | None, streams: str | None, **settings: str | None) -> None:
+def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | None, **settings: str | None) -> None:
     """Serve the store, streams, jobs and services over HTTP, until Ctrl-C.
 
     -c also takes an address such as etcd://host:2379. To have a cluster keep its gateway alive instead, run:

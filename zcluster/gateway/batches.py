@@ -21,13 +21,15 @@ from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.transactions import PREDICTIONS_MAX, Applied, stored_form, turns_at
 
 Request = TypeVar("Request")
-REQUESTS_MAX: Final = 200
+PARTS_PER_REQUEST: Final = 4
+"""The most that a request adds to a transaction: two comparisons, its receipt, and its write."""
 BYTES_MAX: Final = 1 << 20
 _REFUSALS: Final = (Conflict, InvalidInput, LimitReached, NotSupported, Problem)
 
 
 @dataclass
 class _Batch(Generic[Request]):
+    requests_max: int
     requests: list[Request] = field(default_factory=list)
     answers: list[asyncio.Future[Any]] = field(default_factory=list)
     size_bytes: int = 0
@@ -48,8 +50,8 @@ class _Batches(Generic[Request]):
         loop = asyncio.get_running_loop()
         key = (loop, client, streams)
         batch = self._open.get(key)
-        if batch is None or len(batch.requests) >= REQUESTS_MAX or batch.size_bytes + size_bytes > BYTES_MAX:
-            batch = self._open[key] = _Batch()
+        if batch is None or len(batch.requests) >= batch.requests_max or batch.size_bytes + size_bytes > BYTES_MAX:
+            batch = self._open[key] = _Batch(client.kv.backend.settings.transaction_ops_max // PARTS_PER_REQUEST)
             task = loop.create_task(self._run(client, key, batch, streams), context=contextvars.Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
@@ -60,6 +62,7 @@ class _Batches(Generic[Request]):
         return answer
 
     async def _run(self, client: AsyncClient, key: object, batch: _Batch[Request], streams: tuple[str, ...]) -> None:
+        results: Sequence[Any]
         try:
             async with turns_at(client, (), streams):
                 self._close(key, batch)

@@ -32,13 +32,15 @@ SHARE_FOR_DELETES: Final = 0.95
 PERIODS: Final = 24
 """The rows of the ledger that one retention spans."""
 AHEAD_BYTES_MAX: Final = 512 << 10
+BURST_S: Final = 1.0
+"""An allowance that is used up within this time doubles. Otherwise it grows by a quarter."""
 REFUSAL_S: Final = 1.0
 """A token's refusal is repeated for this long without a look at the ledger."""
 STATUS_S: Final = 2.0
 
 
 class Terms(NamedTuple):
-    """The settings of these names."""
+    """The two settings that govern receipts."""
 
     receipts_bytes_max: int
     receipt_seconds: int
@@ -59,6 +61,7 @@ class Allowance:
     """
 
     reserved_bytes: int = 0
+    reserved_at: float = 0.0
     available_bytes: int = 0
     refused_bytes: int = 0
     refused_until: float = 0.0
@@ -134,7 +137,10 @@ class Budget:
             allowance.refused_bytes = size_bytes
             allowance.refused_until = monotonic() + REFUSAL_S
             raise _used_up()
-        ahead_bytes = min(allowance.reserved_bytes // 4, budget_bytes // 100, AHEAD_BYTES_MAX)
+        ahead_bytes = allowance.reserved_bytes
+        if monotonic() - allowance.reserved_at > BURST_S:
+            ahead_bytes //= 4
+        ahead_bytes = min(ahead_bytes, budget_bytes // 100, AHEAD_BYTES_MAX)
         granted_bytes = min(needed_bytes + ahead_bytes, free_bytes)
 
         period, elapsed_s = divmod(int(time.time()), terms.period_s)
@@ -145,6 +151,7 @@ class Budget:
         transaction.compare(key, rows.get(key))
         transaction.put(key, msgspec.json.encode(row), ttl=terms.receipt_seconds + terms.period_s - elapsed_s)
         if await transaction.commit():
+            allowance.reserved_at = monotonic()
             allowance.reserved_bytes += granted_bytes
             allowance.available_bytes += granted_bytes
 

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from zcluster.api import AsyncClient
 from zcluster.gateway.admission import Caller, unauthorized
@@ -27,6 +27,8 @@ EVENTS: Final = "text/event-stream"
 FORM: Final = "multipart/form-data"
 BODY_S: Final = 30.0
 """The longest pause within a request's body."""
+HAS_ARRIVED: Final = "zcluster.has_arrived"
+"""Our server adds this key to a scope once the whole request is there, which saves its reader the cost of a timer."""
 WAITS_MAX: Final = 2_000
 """The event streams, waits for jobs and calls of services that one token may have open in one gateway."""
 LISTEN_AFTER_S: Final = 0.05
@@ -130,11 +132,7 @@ class Exchange:
             raise _too_large(bytes_max)
         body = bytearray()
         while True:
-            try:
-                async with asyncio.timeout(BODY_S):
-                    message = await self._receive()
-            except TimeoutError:
-                raise Problem(408, "Timeout", f"no part of the body has arrived for {BODY_S:g} s") from None
+            message = await (self._receive() if HAS_ARRIVED in self.scope else self._receive_in_time())
             if message["type"] == "http.disconnect":
                 raise ClientDisconnect
             body += message.get("body", b"")
@@ -146,6 +144,18 @@ class Exchange:
             raise unauthorized()
         self.body = bytes(body)
         return self.body
+
+    async def _receive_in_time(self) -> Message:
+        try:
+            async with asyncio.timeout(BODY_S):
+                return await self._receive()
+        except TimeoutError:
+            raise Problem(408, "Timeout", f"no part of the body has arrived for {BODY_S:g} s") from None
+
+    def may_exceed(self, bytes_max: int) -> bool:
+        """Return whether the body may be larger than this. Only then is it worth a look whether a limit was raised."""
+        announced = self.announced_bytes()
+        return announced is None or announced > bytes_max
 
     async def read_json(self, kind: type[T], *, default: bytes = b"") -> T:
         """Read the body as JSON of this type, whatever its Content-Type. `default` replaces an empty body."""
@@ -267,9 +277,19 @@ def read_query(query_string: bytes, kind: type[T]) -> T:
         raise invalid(f"the query is invalid: {error}") from None
 
 
+class BytesResponse(Response):
+    """An answer whose body is ready. Starlette's general constructor would take a tenth of a short request's time."""
+
+    def __init__(self, body: bytes, media_type: str, status: int = 200) -> None:
+        self.body = body
+        self.status_code = status
+        self.background = None
+        self.raw_headers = [(b"content-length", b"%d" % len(body)), (b"content-type", media_type.encode())]
+
+
 def json_response(content: Any, status: int = 200) -> Response:
     """Return an answer with this JSON as its body."""
-    return Response(msgspec.json.encode(content), status, media_type=JSON)
+    return BytesResponse(msgspec.json.encode(content), JSON, status)
 
 
 def protected(response: Response) -> Response:

@@ -18,7 +18,7 @@ from zcluster.errors import Compacted, Timeout
 from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.admission import forbidden
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
-from zcluster.gateway.exchange import BYTES, EVENTS, JSON, Exchange, Route, json_response
+from zcluster.gateway.exchange import BYTES, EVENTS, JSON, BytesResponse, Exchange, Route, json_response
 from zcluster.gateway.operations import Comparison, Condition, Delete, Natural, Operation, Put, Ttl, require_right
 from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.tokens import RESERVED, Rights
@@ -95,14 +95,13 @@ async def get_key(exchange: Exchange) -> Response:
     stored = await exchange.client.kv.get(key, meta=True, consistency=exchange.query.consistency)
     if stored.value is None:
         raise Problem(404, "NotFound", f"there is no key {key!r}")
-    etag = {"etag": f'"{stored.revision}"'}
     for header, condition in conditions.items():
         if condition.holds(stored):
             continue
         if header == b"if-match":
             raise _precondition_failed()
-        return Response(status_code=304, headers=etag)
-    return Response(stored.value, headers=etag, media_type=BYTES)
+        return _with_etag(Response(status_code=304), stored.revision)
+    return _with_etag(BytesResponse(stored.value, BYTES), stored.revision)
 
 
 async def put_key(exchange: Exchange) -> Response:
@@ -111,7 +110,10 @@ async def put_key(exchange: Exchange) -> Response:
     exchange.caller.require_write(f"kv/{key}")
     kv = exchange.client.kv
     conditions = _conditions(exchange, key)
-    value = await exchange.read_body(kv.backend.current_settings().value_bytes_max)
+    bytes_max = kv.backend.settings.value_bytes_max
+    if exchange.may_exceed(bytes_max):
+        bytes_max = kv.backend.current_settings().value_bytes_max
+    value = await exchange.read_body(bytes_max)
     if conditions or exchange.header(b"idempotency-key") is not None:
         plan = Plan(list(conditions.values()), [Put(key=key, value_base64=value, ttl=exchange.query.ttl)], [])
         applied = await transactions.apply(exchange, plan)
@@ -121,7 +123,10 @@ async def put_key(exchange: Exchange) -> Response:
     else:
         put = batches.Write(exchange.caller, lambda transaction: transaction.put(key, value, ttl=exchange.query.ttl))
         revision = await batches.write(exchange.client, put, len(value))
-    response = json_response(Written(revision))
+    return _with_etag(json_response(Written(revision)), revision)
+
+
+def _with_etag(response: Response, revision: int) -> Response:
     response.raw_headers.append((b"etag", b'"%d"' % revision))
     return response
 

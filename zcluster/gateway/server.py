@@ -8,16 +8,18 @@ import math
 import socket
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import httptools
 import uvicorn
+from starlette.types import Scope
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from zcluster import tracing
 from zcluster.api import Client
 from zcluster.errors import Conflict
 from zcluster.gateway.application import Gateway
+from zcluster.gateway.exchange import HAS_ARRIVED
 from zcluster.gateway.observing import RequestMeter
 from zcluster.gateway.problems import Problem
 from zcluster.gateway.refusals import PAUSE_S
@@ -125,6 +127,7 @@ class _Connection(HttpToolsProtocol):
     def on_message_complete(self) -> None:
         self._note_progress()
         if not self.parser.should_upgrade():
+            cast("Scope", self.scope)[HAS_ARRIVED] = True
             super().on_message_complete()
 
     def _note_progress(self) -> None:

@@ -98,8 +98,10 @@ async def append_records(exchange: Exchange) -> Response:
             raise invalid("the list has no record")
         exchange.route_name += f" {RECORDS}"  # the same bytes are another request under this media type
     else:
-        raised_max = exchange.client.kv.backend.current_settings().record_bytes_max
-        value = await exchange.read_body(max(stream.backend.record_bytes_max, raised_max))
+        bytes_max = stream.backend.record_bytes_max
+        if exchange.may_exceed(bytes_max):
+            bytes_max = max(bytes_max, exchange.client.kv.backend.current_settings().record_bytes_max)
+        value = await exchange.read_body(bytes_max)
         records = [NewRecord(key=query.key, value_base64=value)]
     operation = AppendRecords(name, records, query.expect)
     return json_response(Appended(await receipts.once(exchange, partial(_append, exchange, stream, operation))))

@@ -1,7 +1,6 @@
 """Apply a request's conditions and operations, once if it has an `Idempotency-Key`.
 
-Without a key, this is one transaction of the store. With one, or with an `otherwise` that writes, which the store would
-apply for a removed token:
+Without a key, this is one transaction of the store. With one:
 
     read a snapshot -> choose the branch, predict its results -> commit them with the receipt, if the snapshot holds
           ^-------------------------------------------------------------------' otherwise
@@ -27,7 +26,7 @@ from zcluster.api import AsyncClient
 from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.coordination.steps import CALL_S, POLL_S
-from zcluster.errors import Busy, Conflict, Error, InvalidInput, LimitReached
+from zcluster.errors import Busy, Conflict, Error, InvalidInput, LimitReached, TooLarge
 from zcluster.gateway import receipts
 from zcluster.gateway.admission import Caller, commit_for
 from zcluster.gateway.exchange import Exchange
@@ -93,9 +92,7 @@ async def apply(exchange: Exchange, plan: Plan) -> Applied:
 async def apply_with(client: AsyncClient, caller: Caller, plan: Plan, slot: ReceiptSlot | None) -> Applied:
     """Like `apply`, for a request whose slot is known. Raises: Problem, and the errors of the store."""
     if slot is None and all(condition.is_native for condition in plan.conditions):
-        applied = await _apply_directly(client, caller, plan)
-        if applied is not None:
-            return applied
+        return await _apply_directly(client, caller, plan)
     _check(client, plan)
     try:
         outcome = await _decide(client, caller, plan, slot)
@@ -143,21 +140,26 @@ async def _decide(client: AsyncClient, caller: Caller, plan: Plan, slot: Receipt
     raise Busy("the compared keys change too often; nothing was changed")
 
 
-async def _apply_directly(client: AsyncClient, caller: Caller, plan: Plan) -> Applied | None:
-    """Apply a plan as one transaction. Return None if an `otherwise` that writes is due."""
+async def _apply_directly(client: AsyncClient, caller: Caller, plan: Plan) -> Applied:
+    """Apply a plan as one transaction. If that cannot compare the token, look the token up first."""
+    if not _writes(plan.otherwise):  # a removed token would select that branch
+        try:
+            return await _commit_plan(client, [caller], plan)
+        except TooLarge:  # only etcd knows its limit, which the token's comparison may have exceeded
+            if client.systems.store.spec is not None:
+                raise
+    await caller.confirm()
+    return await _commit_plan(client, [], plan)
+
+
+async def _commit_plan(client: AsyncClient, callers: list[Caller], plan: Plan) -> Applied:
     transaction = client.kv.transaction()
     for condition in plan.conditions:
         _compare(transaction, condition)
     then = queue_all(client, transaction, plan.then)
-    otherwise = None
-    if _writes(plan.otherwise):
-        _check(client, plan)
-    else:
-        otherwise = queue_all(client, transaction.otherwise, plan.otherwise)
-    if await commit_for([caller], transaction):
+    otherwise = queue_all(client, transaction.otherwise, plan.otherwise)
+    if await commit_for(callers, transaction):
         return Applied(True, [result() for result in then])
-    if otherwise is None:
-        return None
     return Applied(False, [result() for result in otherwise])
 
 

@@ -1,6 +1,8 @@
-"""A deployed service whose calls run until a file appears."""
+"""Deployed services whose calls are interrupted."""
 
 import asyncio
+import os
+import time
 from pathlib import Path
 
 import zcluster
@@ -8,6 +10,8 @@ import zcluster
 
 @zcluster.service
 class Payments:
+    """Its calls run until a file appears."""
+
     async def charge(self, folder):
         Path(folder, "begun").touch()
         while not Path(folder, "finish").exists():
@@ -17,3 +21,20 @@ class Payments:
     async def steps(self, folder):
         yield "begun"
         yield await self.charge(folder)
+
+
+@zcluster.service(retries=1)
+class Fragile:
+    """It dies in a call, and does not come back."""
+
+    def __init__(self):
+        self.client = zcluster.connect()
+        while self.client.kv.get("charged"):
+            time.sleep(1)
+
+    def ping(self):
+        return True
+
+    def charge(self):
+        self.client.kv.put("charged", b"1")
+        os._exit(1)

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import zcluster
+from tests.adapters.mounted_gateway import hold_back_watches, mounted
 from tests.e2e.gateway.calling import EVERYTHING, free_port, needs_gateway, new_caller, with_data
-from tests.e2e.gateway.mounting import mounted
 from tests.e2e.gateway.nginx import needs_nginx, nginx, recipe
 from tests.polling import until
 from zcluster.admin.deploy import deploy
@@ -76,6 +76,16 @@ def test_a_call_that_outlasts_the_grace_period_is_not_told_to_try_again(call, cl
         assert "retry-after" not in answer.headers
 
 
+def test_a_call_that_has_run_and_finds_no_replica_for_its_retry_is_not_told_to_try_again(client, monkeypatch):
+    assert client.service("Fragile").ping().result()
+    monkeypatch.setattr(client.aio, "service", partial(client.aio.service, timeout=1))
+    with mounted(client) as call:
+        until(lambda: call("POST", "/services/Fragile/ping").status == 200)
+        answers = [call("POST", "/services/Fragile/charge").json for _ in range(2)]
+    assert client.kv.delete("charged")
+    assert [(answer["status"], answer["outcome"]) for answer in answers] == [(504, "unknown"), (503, "not_applied")]
+
+
 def test_an_open_watch_lets_uvicorn_stop_in_a_thread(client):
     with ExitStack() as stack:
         with mounted(client) as call:
@@ -99,9 +109,7 @@ def test_an_open_watch_lets_uvicorn_stop_at_sigterm(call, cluster):
 
 # -- removed tokens ---------------------------------------------------------------------------------------------------
 def test_a_removed_token_writes_nothing_through_a_gateway_that_has_not_heard_of_it(client, folder, monkeypatch):
-    from zcluster.client.kv.watch import AsyncWatch
-
-    monkeypatch.setattr(AsyncWatch, "__anext__", lambda watch: asyncio.Event().wait())
+    hold_back_watches(monkeypatch)
     job = client.jobs.options(id="late").enqueue("no:runner")
     client.kv.put("late", b"1")
     put = {"op": "put", "key": "late", "value": "2"}

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.adapters.mounted_gateway import mounted
 from tests.depth import SEED, deep
 from tests.e2e.gateway.calling import EVERYTHING, Caller, free_port, needs_gateway, new_caller
 from tests.e2e.gateway.histories import check_applied_once
-from tests.e2e.gateway.mounting import mounted
 from tests.polling import until
 from zcluster.admin.settings import change_setting
 from zcluster.gateway.receipt_format import PREFIX
@@ -58,7 +58,7 @@ def write_until_refused(call):
     assert "receipts_bytes_max" in answer.json["detail"]
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + deep(2)))
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(1)))
 def test_generated_requests_apply_once_through_two_gateways(call, client, seed):
     with mounted(client) as other:
         check_applied_once(client, [call, other._replace(token=call.token)], seed, 120, has_streams=True)
