@@ -1,6 +1,6 @@
 """The ids of zcluster's spans.
 
-The SDK draws ids from `random`. A job that seeds it would repeat them, and would get other numbers when it is traced.
+The SDK draws ids from `random`. A job that seeds it would repeat them, and each step would shift its numbers.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class OutputRelay:
                 append_to_log(self._jobs_log, lines)
                 continue
             with suppress(OSError):
-                os.write(stream, lines)
+                log_streams.write(stream, lines)
             if pipes.mode != p.OUTPUT_LOG:
                 if pipes.mode == p.OUTPUT_PREFIX:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))

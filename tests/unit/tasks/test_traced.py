@@ -1,0 +1,14 @@
+"""A runner that knows nothing of tracing runs a task that has a carrier."""
+
+import pytest
+
+from zcluster.shipping import calls, payload
+from zcluster.shipping.traced import add_carrier
+from zcluster.tasks.protocol import TRACED
+
+
+@pytest.mark.parametrize("arguments", [(), (b"small",), (bytearray(1 << 20),)], ids=["none", "inline", "in buffers"])
+def test_a_carrier_does_not_change_the_arguments(arguments):
+    data, buffers, flags = add_carrier(*payload.dump(arguments), 0, b"carrier")
+    outcome = calls.run_call(lambda *received: received == arguments, data, buffers, flags & ~TRACED)
+    assert payload.outcome(*outcome) == (True, None)
