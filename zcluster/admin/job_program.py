@@ -45,7 +45,7 @@ from zcluster.services.definition import Service
 from zcluster.shipping.setup import own_modules
 from zcluster.system import deployments
 from zcluster.tasks.worker import fork_safety
-from zcluster.tasks.worker.spares import Order, Purpose
+from zcluster.tasks.worker.spares import Purpose
 from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
@@ -146,7 +146,7 @@ def load(
         on_error.callback(fork.close)
         second_import = _SecondImport(source, logs, list(sys.path), list(sys.argv), code={})
         if start.known is not None:
-            fork.order_spares(Order(second_import.import_early, start.known.processes))
+            fork.order_spares(second_import.import_early, start.known.processes)
         earlier_descriptors = shared_descriptors.open_descriptors()
         earlier_threads = fork_safety.thread_ids()
         module = _import(source, logs)
@@ -194,7 +194,7 @@ def _import_in_each_process(
         files = [str(module.__file__) for module in (contents.module, *own_modules.loaded().values())]
         known = KnownImport(_first_processes(contents), change_times(files))
         if needs_trial and contents.declarations and start.known is None:
-            fork.order_spares(Order(second_import.import_early, known.processes))
+            fork.order_spares(second_import.import_early, known.processes)
     if needs_trial:
         _try_process(spec, fork, contents)
     return known

@@ -27,11 +27,11 @@ from zcluster.shipping.program import Program
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.protocol import GRACE, JOB_STORE, MUST_FINISH, ONE_THREAD, REPORT_DEATH
+from zcluster.tasks.worker.spares import Order, Purpose
 
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.tasks.client.backend import TaskFuture
-    from zcluster.tasks.worker.spares import Order
 
 Claims = Sequence[tuple[str, bytes]]
 """The ids of jobs with their claimed records."""
@@ -77,9 +77,9 @@ class Fork:
         """
         self.program.preparation = partial(_use_loader, load)
 
-    def order_spares(self, order: Order) -> None:
+    def order_spares(self, prepare: Callable[[], object], purposes: tuple[Purpose, ...]) -> None:
         """Start processes that prepare themselves before they are needed. Call it at most once."""
-        self._server.order_spares(order)
+        self._server.order_spares(Order(pickle.dumps(prepare), purposes))
 
     def check_alive(self) -> None:
         """Check that the copy of this program is still running.

@@ -18,7 +18,6 @@ from __future__ import annotations
 import atexit
 import gc
 import os
-import pickle
 import signal
 import socket
 import sys
@@ -28,9 +27,12 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
+import msgspec
+
 from zcluster import platform
 from zcluster.errors import LimitReached
 from zcluster.platform import peers
+from zcluster.shipping import payload
 from zcluster.tasks.worker import runner, zygote
 from zcluster.tasks.worker.spares import Order, Purpose, Spare, purpose_of
 
@@ -87,7 +89,8 @@ class ForkServer:
     def order_spares(self, order: Order) -> None:
         """Have the server start spares. It takes only one order."""
         with suppress(OSError):  # the first request reports a server that has died
-            self._orders.sendall(pickle.dumps(order))
+            self._orders.sendall(msgspec.msgpack.encode(order))
+            self._orders.shutdown(socket.SHUT_WR)
 
     def is_alive(self) -> bool:
         """Return whether the server has neither been closed nor killed."""
@@ -167,18 +170,19 @@ class _Server(zygote.Forker):
 
     def _take_order(self) -> None:
         self._reactor.unwatch(self._orders.fileno())
-        with suppress(EOFError, pickle.UnpicklingError, OSError):  # the program has ended, or a fork was refused
+        with suppress(msgspec.DecodeError, OSError):  # the program has ended, or a fork was refused
             with self._orders.makefile("rb") as stream:
-                order: Order = pickle.load(stream)
+                order = msgspec.msgpack.decode(stream.read(), type=Order)
             for purpose in order.purposes:
-                self._fork_spare(purpose, order.prepare)
+                self._fork_spare(purpose, order.preparation)
 
-    def _fork_spare(self, purpose: Purpose, prepare: Callable[[], object]) -> None:
+    def _fork_spare(self, purpose: Purpose, preparation: bytes) -> None:
         server_end, spare_end = peers.message_pair()
 
         def run() -> None:
             server_end.close()
             self._leave_parent()
+            prepare = payload.load(preparation, None)
             prepare()
             with spare_end:
                 received = zygote.receive_request(spare_end)

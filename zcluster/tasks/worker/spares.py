@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from zcluster.tasks.running import worker_of
@@ -19,9 +18,9 @@ Purpose = Literal["tasks", "actor", "own"]
 
 
 class Order(NamedTuple):
-    """Asks for one spare for each entry of `purposes`. `prepare` can be pickled."""
+    """Asks for one spare for each entry of `purposes`. `preparation` is a pickled function; only spares load it."""
 
-    prepare: Callable[[], object]
+    preparation: bytes
     purposes: tuple[Purpose, ...]
 
 
