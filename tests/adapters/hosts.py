@@ -17,10 +17,14 @@ from pathlib import Path
 
 import psutil
 
+from zcluster.config import SOCKETS_VARIABLE
+
 PATH = ":".join([str(Path(sys.executable).parent), *(f"{place}:{place}/../sbin" for place in os.get_exec_path())])
 UNSHARE = ["unshare", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
 AS_ROOT = [] if os.geteuid() == 0 else ["--map-root-user"]
-INIT = '"$@" & cat <&0 >/dev/null & wait -n'
+OWN_MEMORY = f"mount -t tmpfs tmpfs /dev/shm || exit; export {SOCKETS_VARIABLE}=/dev/shm"
+"""Sockets and shared files then vanish with their host."""
+INIT = f'{OWN_MEMORY}; "$@" & cat <&0 >/dev/null & wait -n'
 """Reaps orphans, and exits with its command or at the end of its input."""
 COMMAND_S = 180
 
@@ -68,7 +72,7 @@ class Host:
         self._cable = f"to-{name}"
 
     def boot(self) -> None:
-        command = [*UNSHARE, "bash", "-c", "echo; sleep infinity & wait"]
+        command = [*UNSHARE, "bash", "-c", f"{OWN_MEMORY}; echo; sleep infinity & wait"]
         self._process = subprocess.Popen(command, stdout=subprocess.PIPE)
         with self._process.stdout as ready:
             ready.readline()
@@ -90,8 +94,9 @@ class Host:
     def kill(self) -> None:
         """End all its processes. As after a power cut, its peers get no word of their connections' end."""
         ip(f"link delete {self._cable}")
-        self._init.kill()
+        self._process.kill()
         self._process.wait()
+        self._init.wait()
 
     def cut_off(self) -> None:
         """Drop its packets in both directions, while its own link stays up."""

@@ -119,6 +119,7 @@ def run_and_stop_the_old_shop(payments: Payments) -> Orders:
         payments.hold()
         orders.place()
         wait_for("a charge is under way", payments.is_holding)
+        wait_for("the orders have their jobs", client.stream("orders").group("billing").lag, 0)
         with subprocess.Popen(["bash", "-ec", STOP], stdout=subprocess.PIPE, text=True) as stop:
             assert "retiring" in stop.stdout.readline()
             orders.place()
