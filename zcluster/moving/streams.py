@@ -48,6 +48,7 @@ class StreamCopy:
         self._timeout = timeout
         self._progress = progress
         self._room_bytes: dict[str, int] = {}
+        self._verified_ends: dict[str, int] = {}
 
     def close(self) -> None:
         self._connection.close()
@@ -117,9 +118,10 @@ class StreamCopy:
             if has_lost or info.end > head.end or (whole and is_partial):
                 raise mark.changed(f"stream {name!r} has other offsets")
             self._compare(stream, info)
+            self._verified_ends[name] = info.end
 
     def _compare(self, stream: SavedStream, info: StreamInfo) -> None:
-        offset = info.first
+        offset = max(info.first, self._verified_ends.get(info.name, 0))
         expected = _with_fillers(stream, offset)
         while offset < info.end:
             try:
