@@ -88,7 +88,7 @@ class FakeClient:
 
     def __init__(self) -> None:
         self.kv = FakeKV()
-        self.spec = SimpleNamespace(settings=Settings())
+        self.spec = SimpleNamespace(settings=Settings(), shares_data=False)
         self.never_done = False
 
     def __enter__(self) -> FakeClient:
@@ -183,6 +183,7 @@ class FakeCluster:
         self.staying = list(self.nodes)
         self.spec = SimpleNamespace(
             cluster_id="c",
+            shares_data=False,
             path=directory,
             nodes=tuple(self.nodes.values()),
             settings=SimpleNamespace(

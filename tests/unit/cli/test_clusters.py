@@ -37,7 +37,14 @@ class FakeUp:
         self.changed: dict[str, list[str]] = {}
 
     def __call__(
-        self, name: str, given: Given, wait_s: float, progress: Callable[[str, Given], None], *, measured: bool
+        self,
+        name: str,
+        given: Given,
+        wait_s: float,
+        progress: Callable[[str, Given], None],
+        *,
+        measured: bool,
+        data: None,
     ) -> tuple[FakeCluster, Given]:
         self.name, self.given, self.wait_s = name, given, wait_s
         if self.raises is not None:
