@@ -27,7 +27,7 @@ SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
 EXTRAS = (
     *("asgiref", "distributed", "django", "google", "grpc", "httptools", "joblib", "nats", "ray"),
-    *("sqlalchemy", "starlette", "uvloop"),
+    *("python_multipart", "sqlalchemy", "starlette", "uvloop"),
 )
 
 

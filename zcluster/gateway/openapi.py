@@ -95,7 +95,7 @@ def _problem(schemas: dict[str, Any]) -> dict[str, Any]:
 
 def _content(kinds: Mapping[str, Any], schemas: dict[str, Any]) -> dict[str, Any]:
     """Describe bodies by media type, and add the schemas that they refer to."""
-    content = {}
+    content: dict[str, Any] = {}
     for media_type, kind in kinds.items():
         if kind is bytes:
             content[media_type] = {"schema": _FILE}
@@ -106,5 +106,17 @@ def _content(kinds: Mapping[str, Any], schemas: dict[str, Any]) -> dict[str, Any
         else:
             (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE)
             schemas.update({name: _for_generators(component) for name, component in components.items()})
-            content[media_type] = {"schema": schema}
+            content[media_type] = {"schema": _with_lists_wrapped(schema)}
     return content
+
+
+def _with_lists_wrapped(body: dict[str, Any]) -> dict[str, Any]:
+    """Put each list among a body's choices inside `allOf`, which allows the same values.
+
+    For a bare list, openapi-python-client writes `isinstance(body, list[...])`, which fails in every call.
+    """
+    for choice in body.get("anyOf", ()):
+        if choice.get("type") == "array":
+            choice["allOf"] = [dict(choice)]
+            del choice["type"]
+    return body

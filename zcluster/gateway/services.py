@@ -124,7 +124,7 @@ async def _collect(items: Items[Any], name: str, method: str) -> msgspec.Raw:
         try:
             item = await anext(items)
         except StopAsyncIteration:
-            return msgspec.Raw(b"[%b]" % encoded.removesuffix(b","))
+            return msgspec.Raw(b"[" + encoded.removesuffix(b",") + b"]")
         except (Exception, SystemExit, KeyboardInterrupt) as error:
             raise _problem(error, name, method) from None
         encoded += b"%b," % _encodable(item, name, method)

@@ -45,13 +45,12 @@ class ReadQuery(Input):
 
 
 class RecordList(Input):
-    """Records to append atomically. The list may also be sent alone, without this object."""
+    """Records to append atomically, for a client that cannot send the list alone."""
 
     records: Annotated[list[NewRecord], Meta(min_length=1)]
 
 
 _RECORDS_BODY: Final[Any] = RecordList | list[NewRecord]
-"""The document names only the object, because openapi-python-client cannot tell a list from a file."""
 
 
 class Appended(msgspec.Struct):
@@ -232,7 +231,7 @@ ROUTES: Final = (
         {JSON: Appended},
         200,
         AppendQuery,
-        {BYTES: bytes, RECORDS: RecordList},
+        {BYTES: bytes, RECORDS: _RECORDS_BODY},
         (receipts.HEADER,),
     ),
     Route("GET", _PATH, read_records, {JSON: RecordPage, EVENTS: str}, query=ReadQuery, headers=("Last-Event-ID",)),

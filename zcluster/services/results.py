@@ -1,4 +1,4 @@
-"""The results of users' code as JSON's types. Pure."""
+"""The results of users' code as JSON's types."""
 
 from __future__ import annotations
 

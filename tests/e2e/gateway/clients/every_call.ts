@@ -32,7 +32,7 @@ export async function everyCall(baseUrl: string, token: string) {
 
   const stream = { params: { path: { name: "ts" } } };
   await data(api.POST("/v1/streams/{name}", { ...stream, ...bytes("one") }));
-  const list = { body: { records: [{ value: "two" }] }, headers: { "content-type": "application/vnd.zcluster.records+json" } };
+  const list = { body: [{ value: "two" }], headers: { "content-type": "application/vnd.zcluster.records+json" } };
   seen.append_records = (await data(api.POST("/v1/streams/{name}", { ...stream, ...list }))).offset;
   seen.read_records = (await data(api.GET("/v1/streams/{name}", stream))).records.map((record) => record.value);
 
