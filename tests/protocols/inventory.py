@@ -51,8 +51,8 @@ PROTOCOLS = (
         protocol.PROTOCOL,
         "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
         pickled=_paths(
-            "actors adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks jobs.host "
-            "jobs.transitions mapreduce services shipping streams.groups.member.Options tasks"
+            "actors adapters.shared adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
+            "jobs.host jobs.transitions mapreduce services shipping streams.groups.member.Options tasks"
         ),
         whole=_paths(
             "tasks.interrupt.Interrupted tasks.protocol tasks.queries mapreduce.codec.Codec "
@@ -110,6 +110,7 @@ LOCAL = _paths(
 """The places whose records and functions never leave their process."""
 
 PICKLING = _paths(
-    "actors adapters.systems api apps executor joblib jobs mapreduce services shipping streams.groups.member tasks"
+    "actors adapters.shared adapters.systems api apps executor joblib jobs mapreduce services shipping "
+    "streams.groups.member tasks"
 )
 """The places that hand functions and classes of zcluster to a pickler."""
