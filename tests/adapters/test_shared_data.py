@@ -34,6 +34,7 @@ client = zcluster.connect()
 
 @zcluster.job(timeout=60)
 def bill(order: str) -> None:
+    print("billing", order)
     client.stream("bills").append(order.encode())
 
 @zcluster.consumer("bills", group="books")
@@ -118,6 +119,13 @@ def test_the_dashboard_shows_the_shared_data(host: Cluster) -> None:
         streams = ANSWERS["/streams"](dashboard, {})
     assert "shop:bill" in repr(state) and "'streams': 1" in repr(state) and "books" in repr(streams)
     assert SECRET not in repr((state, streams))
+
+
+def test_a_job_is_found_in_etcd_and_its_output_on_the_host(host: Cluster) -> None:
+    (job,) = json.loads(command("jobs list --argument order=tea --limit 1 --json --quiet"))["jobs"]
+    output = command(f"jobs output {job['id']}")
+    assert "| billing tea" in output and "host that ran it" in output
+    assert "books" in command("streams trend --for 1ms") and "default" in command("jobs trend --for 1ms")
 
 
 def test_each_host_has_its_own_services(servers: Servers, host: Cluster) -> None:
