@@ -123,19 +123,24 @@ def test_application_starts_without_its_servers_and_charges_nothing_for_that(ser
         assert application.consumers()[0].restarts == 0
 
 
-def test_member_rejoins_after_a_batch_has_outlasted_its_lease(servers: Servers) -> None:
-    with zcluster.connect("a") as client, client.stream("slow").group("readers", ttl=2) as group:
-        client.stream("slow").append(b"record")
+@pytest.mark.parametrize("cause", ["slow", "cut-off"])
+def test_member_rejoins_with_a_longer_ttl_only_after_a_slow_batch(servers: Servers, cause: str) -> None:
+    with zcluster.connect("a") as client, client.stream(cause).group("readers", ttl=2) as group:
+        client.stream(cause).append(b"record")
         batch = group.next(PATIENCE_S)
         lease = group._member._lease
-        servers.etcd.pause(0)
+        servers.etcd.kill(0)
         try:
             until(lambda: not lease.alive)
+            if cause == "cut-off":
+                with pytest.raises(zcluster.NoQuorum):
+                    batch.commit(timeout=0.2)
         finally:
-            servers.etcd.resume(0)
+            servers.etcd.restart(0)
         lease.revoke(timeout=PATIENCE_S)
-        with client.stream("slow").group("readers") as successor:
+        with client.stream(cause).group("readers") as successor:
             successor.next(PATIENCE_S)
         with pytest.raises(zcluster.LeaseExpired):
             batch.commit()
         assert group.next(PATIENCE_S)[0].value == b"record"
+        assert (group._member._lease.ttl > 2) == (cause == "slow")

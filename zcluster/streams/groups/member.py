@@ -112,6 +112,7 @@ class Delivery:
         refusals: The backend's count when it was handed out.
         error: The last exception in the batch's transaction or commit.
         lost: A commit has shown that the member lost the partition.
+        met_outage: A commit has not reached the store.
         is_split: The consumer commits record by record. Unless the batch is committed, it comes again in single
             records, and uses no attempt.
     """
@@ -129,6 +130,7 @@ class Delivery:
     error: BaseException | None = None
     committed: bool = False
     lost: bool = False
+    met_outage: bool = False
     is_split: bool = False
 
 
@@ -467,6 +469,8 @@ class Member:
         seconds = self._clock() - delivery.began_at
         if self._lease is None or self._lease.alive or self._is_from_before_restore(delivery.partition):
             return
+        if delivery.met_outage or cause_of(delivery.error) is Cause.CLUSTER:
+            return  # the member was cut off, and a longer ttl would only delay the next takeover
         ttl = min(2 * seconds, TTL_GROWTH_MAX * self._ttl, TTL_MS_MAX / 1000)
         if ttl > self._ttl:
             if self._ttl % 1 == 0:  # etcd takes only whole seconds
@@ -689,7 +693,11 @@ class Member:
                 applied = commit.receipt.result() > 0
         else:
             self._check_outstanding(delivery)
-            applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
+            try:
+                applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
+            except Error as error:
+                delivery.met_outage |= cause_of(error) is Cause.CLUSTER
+                raise
         if not applied:
             yield from self._explain_refusal(delivery, commit)
 
