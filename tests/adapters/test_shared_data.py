@@ -166,6 +166,7 @@ def test_a_refused_or_needless_change_leaves_the_cluster_alone(
     assert shared_data.read_addresses(host.spec).kv == servers.kv
 
 
+@pytest.mark.deep(keep=["ipc"])
 @pytest.mark.parametrize("transport", ["ipc", "tcp"])
 def test_own_data_is_hidden_with_a_warning_and_comes_back(servers: Servers, transport: str) -> None:
     command(f"-c {transport} up -n 1 -w 0 --transport {transport}")
@@ -221,6 +222,7 @@ def test_status_warns_before_history_fills_etcd(servers: Servers, tmp_path: Path
     command("-c small down")
 
 
+@pytest.mark.deep
 def test_files_for_tls_are_found_from_any_directory(servers: Servers, tmp_path: Path) -> None:
     certificate, key = certify(tmp_path / "server")
     with EtcdNodes(tmp_path, 1, "--cert-file", certificate, "--key-file", key, tls=f"ca={certificate}") as etcd:
