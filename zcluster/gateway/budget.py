@@ -40,7 +40,7 @@ STATUS_S: Final = 2.0
 
 
 class Terms(NamedTuple):
-    """The two settings that govern receipts."""
+    """The settings that limit a gateway's receipts and uploads."""
 
     receipts_bytes_max: int
     receipt_seconds: int

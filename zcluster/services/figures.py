@@ -31,7 +31,7 @@ TRACEBACKS_MAX: Final = 10
 
 
 class Tally:
-    """CallCounts the calls of one method. Its owner provides the locking."""
+    """Counts the calls of one method. Its owner provides the locking."""
 
     def __init__(self) -> None:
         self._refused = 0
