@@ -31,7 +31,9 @@ class _Form:
 
     def on_file(self, file: File) -> None:
         file.file_object.seek(0)
-        self._add(file.field_name, file.file_object.read())
+        content = file.file_object.read()
+        if content or file.file_name:  # a browser sends a part with neither if no file was chosen
+            self._add(file.field_name, content)
         file.close()
 
     def on_end(self) -> None:

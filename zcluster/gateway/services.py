@@ -19,7 +19,14 @@ from zcluster.gateway.events import HEARTBEAT, HEARTBEAT_S, event, send_events
 from zcluster.gateway.exchange import BYTES, EVENTS, FORM, JSON, Exchange, Route, json_response
 from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.values import Arguments, Input
-from zcluster.services.http_calls import JSON_BYTES_MAX, CallFailed, describe, encode_result
+from zcluster.services.http_calls import (
+    JSON_BYTES_MAX,
+    TEXT_LENGTH_MAX,
+    CallFailed,
+    Mismatched,
+    describe,
+    encode_result,
+)
 from zcluster.services.routing import RoutedCall
 from zcluster.shipping.payload import RemoteTraceback
 
@@ -56,7 +63,7 @@ async def call(exchange: Exchange) -> Response | None:
     try:
         if exchange.query.collect:
             async with exchange.waiting():
-                return json_response(Returned(await _collect(result, name, method)))
+                return json_response(Returned(await _collect(exchange, result, name, method)))
         await send_events(exchange, _events(result, name, method))
     finally:
         result.close()
@@ -83,7 +90,20 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
     result = future.result()
     if isinstance(result, CallFailed):  # a replica on Ray returns it
         raise _problem(result, name, method)
-    return result
+    return _report_mismatch(exchange, result)
+
+
+def _report_mismatch(exchange: Exchange, result: Any) -> Any:
+    """Return the value of a result. A warning that has come with it becomes a header."""
+    if not isinstance(result, Mismatched):
+        return result
+    exchange.answer_headers.append((b"argument-mismatch", _warning_line(result)))
+    return result.value
+
+
+def _warning_line(result: Mismatched) -> bytes:
+    """Return a warning in printable ASCII, and short enough for a proxy's buffer of headers."""
+    return public_text(result.mismatch).encode("unicode_escape")[:TEXT_LENGTH_MAX].strip()
 
 
 async def _until_done(future: ActorFuture[Any]) -> None:
@@ -113,11 +133,14 @@ async def _events(items: Items[Any], name: str, method: str) -> AsyncGenerator[b
                 raise _problem(error, name, method, has_run=True) from None
             yield HEARTBEAT
         else:
+            if isinstance(item, Mismatched):  # the headers have been sent
+                yield b": Argument-Mismatch: %b\n" % _warning_line(item)
+                item = item.value
             yield event(_encodable(item, name, method))
     yield event(None, name="end")
 
 
-async def _collect(items: Items[Any], name: str, method: str) -> msgspec.Raw:
+async def _collect(exchange: Exchange, items: Items[Any], name: str, method: str) -> msgspec.Raw:
     """Return a generator's items as one list in JSON, for a client that cannot read events."""
     encoded = bytearray()
     while len(encoded) <= JSON_BYTES_MAX:
@@ -126,8 +149,8 @@ async def _collect(items: Items[Any], name: str, method: str) -> msgspec.Raw:
         except StopAsyncIteration:
             return msgspec.Raw(b"[" + encoded.removesuffix(b",") + b"]")
         except (Exception, SystemExit, KeyboardInterrupt) as error:
-            raise _problem(error, name, method) from None
-        encoded += b"%b," % _encodable(item, name, method)
+            raise _problem(error, name, method, has_run=True) from None
+        encoded += b"%b," % _encodable(_report_mismatch(exchange, item), name, method)
     detail = f"the items of {name}.{method} exceed {JSON_BYTES_MAX:,} bytes; read them as events, without ?collect="
     raise Problem(400, "TooLarge", detail, "unknown")
 

@@ -2,8 +2,8 @@
 
     plain values --the converters of jobs--> the method --> encoded JSON, bytes, or a `CallFailed`
 
-The annotations of services are not enforced, so a JSON argument that does not fit is passed as it came. An upload has
-no types of its own. Each of its arguments is a list of parts, texts or bytes, and must fit the annotation.
+The annotations of services are not enforced, so a JSON argument that does not fit is passed as it came, with a warning.
+An upload has no types of its own. Each of its arguments is a list of parts, texts or bytes, and must fit.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -20,12 +20,17 @@ from zcluster.errors import Unpicklable
 from zcluster.jobs.packing import MARK, pack_atoms
 from zcluster.jobs.shell_arguments import item_converter
 from zcluster.jobs.values import PLAIN, Converter, Signature
+from zcluster.platform.clock import monotonic
 from zcluster.services.batching import batching_of
+from zcluster.services.error_log import LOGGER
 from zcluster.services.results import JSON_ATOMS, jsonable
 
 TEXT_LENGTH_MAX: Final = 1_000
 JSON_BYTES_MAX: Final = 4 << 20
 """Decoded JSON can take many times its size in memory."""
+WARNING_PERIOD_S: Final = 60.0
+_BOOLEANS: Final[Mapping[Part, bool]] = {"on": True, "True": True, "1": True, "off": False, "False": False, "0": False}
+"""Besides JSON's words. A checkbox sends "on", and the library requests sends "True"."""
 
 Part = str | bytes
 Reason = Literal["refused", "bad_input", "error", "unsendable"]
@@ -48,16 +53,21 @@ class CallFailed(Exception):
         return self.text
 
 
-def describe(error: BaseException, mismatch: str = "") -> CallFailed:
-    """Describe the exception of a method. `mismatch` tells of an argument that did not fit its annotation."""
+class Mismatched(NamedTuple):
+    """The result or first item of a call whose arguments did not all fit their annotations."""
+
+    value: Any
+    mismatch: str
+
+
+def describe(error: BaseException) -> CallFailed:
+    """Describe the exception of a method."""
     if isinstance(error, CallFailed):
         return CallFailed(error.reason, error.error_type, error.text)  # without its causes
     error_type = type(error).__name__
     text = ""
     with suppress(Exception):  # `__str__` is users' code
         text = str(error)[:TEXT_LENGTH_MAX].partition("\n")[0]
-    if mismatch and isinstance(error, AttributeError | TypeError):
-        return CallFailed("bad_input", error_type, f"{text}; {mismatch}")
     if isinstance(error, TypeError | ValueError) and not isinstance(error, Unpicklable):
         return CallFailed("bad_input", error_type, text)
     return CallFailed("error", error_type, text)
@@ -87,6 +97,8 @@ class Parameters:
         self._get_method = partial(getattr, instance, name)
         self._is_batched = batching_of(getattr(type(instance), name, None)) is not None
         self._of_items = {PLAIN: PLAIN}
+        self._name = f"{type(instance).__name__}.{name}"
+        self._quiet_until: dict[str, float] = {}
 
     @cached_property
     def _signature(self) -> Signature:
@@ -100,20 +112,32 @@ class Parameters:
             self._of_items[converter] = item_converter(converter)
         return self._of_items[converter]
 
-    def mismatch(self, parameter: int | str, error: Exception) -> str:
-        """Say in one line why the argument at this position, or with this keyword, does not fit."""
+    def warn(self, event: str, detail: str) -> None:
+        """Log a warning about the method, at most once in a period for each event."""
+        now = monotonic()
+        if now >= self._quiet_until.get(event, now):
+            self._quiet_until[event] = now + WARNING_PERIOD_S
+            with suppress(Exception):  # a broken handler or filter must not end the replica
+                LOGGER.warning("%s() %s: %s", self._name, event, detail)
+
+    def label(self, parameter: int | str) -> str:
+        """Name the argument at this position, or with this keyword."""
         if isinstance(parameter, int):
             parameter = dict(enumerate(self._signature.positional_names)).get(parameter, parameter + 1)
+        return f"the argument {parameter!r}"
+
+    def mismatch(self, parameter: int | str, error: Exception) -> str:
+        """Say in one line why an argument does not fit."""
         lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
         reason = " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
-        return f"the argument {parameter!r} does not match its annotation: {reason}"
+        return f"{self.label(parameter)} does not match its annotation: {reason}"
 
 
 class HttpCall:
     """Converts the arguments of one call, which are AS_JSON or AS_UPLOAD.
 
     Attributes:
-        mismatch: why an argument was passed as it came, if one was.
+        mismatch: why arguments were passed as they came, if any were.
         failure: for the gateway, once `fail` has been called.
     """
 
@@ -123,17 +147,43 @@ class HttpCall:
     def __init__(self, parameters: Parameters, encoding: str) -> None:
         self._parameters = parameters
         self._encoding = encoding
+        self._converted: list[int | str] = []
+        self._has_sent_mismatch = False
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Give each argument its annotated type. Raise CallFailed for an upload that does not fit."""
         convert: Callable[[int | str, Any], Any] = self._from_json
         if self._encoding == AS_UPLOAD:
             convert = self._from_parts
+            kwargs = {name: parts for name, parts in kwargs.items() if not self._is_left_blank(name, parts)}
         positional = [convert(position, value) for position, value in enumerate(args)]
-        return tuple(positional), {name: convert(name, value) for name, value in kwargs.items()}
+        keywords = {name: convert(name, value) for name, value in kwargs.items()}
+        if self.mismatch:
+            self._parameters.warn("is called with unconverted JSON", self.mismatch)
+        return tuple(positional), keywords
+
+    def answer(self, value: Any) -> Any:
+        """Return a result or a generator's item for the gateway, or raise CallFailed."""
+        if not self.mismatch or self._has_sent_mismatch:
+            return sendable(value)
+        self._has_sent_mismatch = True
+        return Mismatched(sendable(value), self.mismatch)
 
     def fail(self, error: BaseException) -> CallFailed:
-        self.failure = describe(error, self.mismatch)
+        """Describe the call's exception, and what the conversion of its arguments may have to do with it."""
+        failure = describe(error)
+        reason, text = failure.reason, failure.text
+        is_about_types = isinstance(error, AttributeError | TypeError)
+        if self.mismatch:
+            text += f"; {self.mismatch}"
+            if is_about_types:
+                reason = "bad_input"
+        elif is_about_types and self._converted:
+            labels = " and ".join(map(self._parameters.label, self._converted))[:TEXT_LENGTH_MAX]
+            advice = f"if the method expects plain JSON in {labels}, annotate that as dict, list or str, or not at all"
+            self._parameters.warn("has failed with arguments that were converted to their annotated types", advice)
+            text += f"; {advice}"
+        self.failure = CallFailed(reason, failure.error_type, text)
         return self.failure
 
     def _from_json(self, parameter: int | str, value: Any) -> Any:
@@ -143,11 +193,23 @@ class HttpCall:
         try:
             converted = converter.decode(pack_atoms(value))
         except Exception as error:  # also from the checks of an annotated class
-            self.mismatch = self.mismatch or self._parameters.mismatch(parameter, error)
+            mismatches = f"{self.mismatch}; {self._parameters.mismatch(parameter, error)}"
+            self.mismatch = mismatches.removeprefix("; ")[:TEXT_LENGTH_MAX]
             return value
         if _is_json(converted):  # converting would only turn 3 into 3.0, or drop keys that a TypedDict lacks
             return value
+        self._converted.append(parameter)
         return converted
+
+    def _is_left_blank(self, name: str, parts: list[Part]) -> bool:
+        """Return whether a field is empty although its annotation takes no empty text. Browsers send such fields."""
+        if parts != [""]:
+            return False
+        try:
+            self._from_parts(name, parts)
+        except CallFailed:
+            return True
+        return False
 
     def _from_parts(self, parameter: int | str, parts: list[Part]) -> Any:
         converter = self._parameters.converter(parameter)
@@ -193,3 +255,5 @@ def _list_readings(parts: list[Part]) -> Iterator[list[Any]]:
             values = [msgspec.json.decode(part) for part in parts]
             if MARK.encode() not in pack_atoms(values):  # the notes of stored jobs never come from outside
                 yield values
+    if all(isinstance(part, str) and part in _BOOLEANS for part in parts):
+        yield [_BOOLEANS[part] for part in parts]

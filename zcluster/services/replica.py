@@ -46,7 +46,7 @@ from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batch
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
-from zcluster.services.http_calls import CallFailed, HttpCall, Parameters, sendable
+from zcluster.services.http_calls import CallFailed, HttpCall, Parameters
 from zcluster.services.spans import ReplicaSpans
 from zcluster.services.surrounding import Methods
 from zcluster.shipping import payload
@@ -334,7 +334,7 @@ class ReplicaServer(Server):
     def _start_sending(self, call: IncomingCall) -> Sender:
         sender = super()._start_sending(call)
         if call in self._http_calls:
-            sender.convert = sendable
+            sender.convert = self._http_calls[call].answer
         return sender
 
     def _returned(self, call: IncomingCall, value: Any) -> Outcome:
@@ -343,7 +343,7 @@ class ReplicaServer(Server):
         if call.sender is not None:  # events have no place for a generator's value
             return super()._returned(call, None)
         try:
-            return super()._returned(call, sendable(value))
+            return super()._returned(call, self._http_calls[call].answer(value))
         except CallFailed as error:
             return self._raised(call, error)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 from contextlib import suppress
 from typing import Any, Final
 
@@ -35,6 +36,10 @@ def jsonable(value: Any) -> Any:
             return {"base64": base64.b64encode(value).decode()}
     if hasattr(value, "tolist"):
         return jsonable(value.tolist())
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        # After msgspec has decoded an instance, it would leave out the fields that have taken their defaults.
+        fields = {field.name: getattr(value, field.name, msgspec.UNSET) for field in dataclasses.fields(value)}
+        return {name: jsonable(item) for name, item in fields.items() if item is not msgspec.UNSET}
     return jsonable(msgspec.to_builtins(value, builtin_types=(bytes, bytearray), enc_hook=_unwrap))
 
 

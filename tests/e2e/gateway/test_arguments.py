@@ -87,6 +87,35 @@ def test_json_that_needs_or_allows_no_conversion_arrives_as_it_came(call, media_
     )
 
 
+def test_the_caller_and_the_log_learn_of_json_that_does_not_fit(cluster, call):
+    answer = call("POST", "/services/Vision/as_dict", {"args": [{"stars": "\u2605\r\n"}]})
+    assert answer.json == {"result": "\u2605\r\n"}
+    assert "stars Input should be a valid integer" in answer.headers["argument-mismatch"]
+    logs = Path(cluster.directory, "logs")
+    until(lambda: any("as_dict() is called with unconverted" in log.read_text() for log in logs.glob("*.log")))
+    answer = call("POST", "/services/Vision/twice?collect=true", {"args": [7]})
+    assert answer.json == {"result": [7, 7]}
+    events = call("POST", "/services/Vision/twice", {"args": [7]}).body.decode()
+    assert f": Argument-Mismatch: {answer.headers['argument-mismatch']}\ndata: 7\n\ndata: 7\n\n" in events
+
+
+def test_a_method_that_takes_its_model_for_a_dict_is_told_what_to_do(call):
+    answer = call("POST", "/services/Vision/as_dict", {"args": [{"stars": 1, "source": "https://example.org/"}]})
+    assert "the argument 'photo', annotate that as dict" in answer.json["detail"]
+
+
+def test_a_returned_argument_has_its_default_fields(call):
+    answer = call("POST", "/services/Vision/same", {"args": [{"width": 1}]})
+    assert answer.json == {"result": {"width": 1, "day": "2030-01-02"}}
+    assert "argument-mismatch" not in answer.headers
+
+
+def test_a_browsers_form_with_blank_inputs_and_a_checkbox(call):
+    request = form(picture=b"", top="", title="", is_public="on")
+    request["body"] = request["body"].replace(b"a.png", b"")
+    assert call("POST", "/services/Vision/optional", **request).json == {"result": [None, 1, "", True]}
+
+
 def test_results_that_cannot_be_sent_are_errors(call):
     answer = call("POST", "/services/Vision/opaque")
     assert (answer.problem, answer.json["outcome"]) == ((502, "WrongType"), "applied")

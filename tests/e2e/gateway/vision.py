@@ -62,6 +62,18 @@ class Vision:
     def rate(self, photo: Photo) -> Photo:
         return photo.model_copy(update={"stars": photo.stars + 1})
 
+    def same(self, box: Box):
+        return box
+
+    def twice(self, box: Box):
+        yield from (box, box)
+
+    def as_dict(self, photo: Photo):
+        return photo["stars"]
+
+    def optional(self, picture: bytes | None = None, top: int = 1, title: str = "none", is_public: bool = False):
+        return [picture, top, title, is_public]
+
     def opaque(self):
         return object()
 

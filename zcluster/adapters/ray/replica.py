@@ -27,7 +27,7 @@ from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_su
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
-from zcluster.services.http_calls import HttpCall, Parameters, sendable
+from zcluster.services.http_calls import HttpCall, Parameters
 from zcluster.services.surrounding import Methods
 from zcluster.shipping.calls import run_coroutine
 from zcluster.shipping.payload import dump_exception
@@ -131,7 +131,7 @@ class RayReplica:
                 else:
                     value = await self._run(method, begin)
             if http_call is not None and not isinstance(value, HandedBack | GeneratorType | AsyncGeneratorType):
-                value = sendable(value)
+                value = http_call.answer(value)
         except BaseException as error:
             self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(error))
             if method in self._methods:
