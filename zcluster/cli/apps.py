@@ -80,6 +80,7 @@ def _service_text(service: ServiceStatus) -> str:
 
 def _method_rows(method: MethodStatus) -> Iterator[tuple[str, str]]:
     from zcluster.cli.jobs_controls import relative_text
+    from zcluster.services.overview import percentile_text
 
     facts = [plural(method.calls, "call")]
     if method.errors:
@@ -89,13 +90,10 @@ def _method_rows(method: MethodStatus) -> Iterator[tuple[str, str]]:
     facts.append(f"last called {relative_text(method.last_call_ms / 1000)}")
     yield "  method", f"{method.name}: {', '.join(facts)}"
     recent = method.recent
-    times = {
-        "mean wait": recent.wait_mean_seconds,
-        "mean run": recent.run_mean_seconds,
-        "p50": recent.latency_p50_seconds,
-        "p99": recent.latency_p99_seconds,
-    }
-    known = [f"{name} {nanoseconds_text(round(seconds * 1e9))}" for name, seconds in times.items() if seconds]
+    means = {"mean wait": recent.wait_mean_seconds, "mean run": recent.run_mean_seconds}
+    percentiles = {"p50": recent.latency_p50_seconds, "p99": recent.latency_p99_seconds}
+    known = [f"{name} {nanoseconds_text(round(seconds * 1e9))}" for name, seconds in means.items() if seconds]
+    known += [f"{name} {percentile_text(seconds)}" for name, seconds in percentiles.items() if seconds]
     yield "    recent", ", ".join([plural(recent.calls, "call"), *known])
     if method.last_error is not None:
         yield "    error", f"{relative_text(method.last_error.at_ms / 1000)}: {method.last_error.text}"

@@ -378,7 +378,9 @@ def _replicas_text(service: ServiceStatus) -> str:
 
 
 def _latency_text(seconds: float | None) -> str:
-    return "-" if seconds is None else nanoseconds_text(round(seconds * 1e9))
+    from zcluster.services.overview import percentile_text
+
+    return "-" if seconds is None else percentile_text(seconds)
 
 
 def _consumer_table(consumers: Sequence[ConsumerStatus]) -> list[str]:

@@ -9,6 +9,7 @@ import msgspec
 
 from zcluster.services import records
 from zcluster.services.records import LATENCY_MS, MethodFigures, ServiceFigures, ServiceRecord
+from zcluster.text.formatting import nanoseconds_text
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
@@ -97,3 +98,14 @@ def percentile_s(counts: tuple[int, ...], fraction: float) -> float:
     rank = fraction * sum(counts)
     reached = (bound for bound, total in zip(LATENCY_MS, accumulate(counts), strict=False) if total >= rank)
     return next(reached, LATENCY_MS[-1]) / 1000
+
+
+def percentile_text(seconds: float) -> str:
+    """Format a result of `percentile_s` as a bound. The last one also stands for all longer times.
+
+    >>> percentile_text(2.5), percentile_text(60)
+    ('≤2.5s', '>10s')
+    """
+    highest_s = LATENCY_MS[-2] / 1000
+    sign = ">" if seconds > highest_s else "≤"
+    return sign + nanoseconds_text(round(min(seconds, highest_s) * 1e9))

@@ -80,7 +80,7 @@ def test_tables_and_metrics_show_the_same_figures() -> None:
     status = status_of()
     assert [line.split() for line in status_text(status).splitlines()[-4:]] == [
         ["SERVICE", "STATE", "REPLICAS", "CALLS", "P50", "P99", "ERRORS", "RESTARTS"],
-        ["Model", "running", "2/2", "1,200", "5ms", "250ms", "4", "1"],
+        ["Model", "running", "2/2", "1,200", "≤5ms", "≤250ms", "4", "1"],
         ["CONSUMER", "STATE", "MEMBERS", "LAG", "ERRORS", "RESTARTS", "DEAD-LETTERS"],
         ["orders/billing", "running", "2/2", "70", "5", "0", "-"],
     ]

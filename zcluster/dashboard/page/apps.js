@@ -4,11 +4,18 @@ const appsShown = {};
 let methodBodies = new Map();  // by the method's full name
 const figure = number => number === null ? "–" : count(number);
 const latency = seconds => seconds === null ? "–" : duration(1000 * seconds);
+const HIGHEST_BOUND_S = 10;  // the bound after it also stands for all longer times
+
+/** A percentile is known only as the bound of a histogram's bucket. */
+function percentile(seconds) {
+  if (seconds === null) return "–";
+  return seconds > HIGHEST_BOUND_S ? `>${latency(HIGHEST_BOUND_S)}` : `≤${latency(seconds)}`;
+}
 
 function drawApps() {
   drawAppTable("services", state.services, service => service.module, service => [
-    replicasText(service), figure(service.calls), latency(service.latency_p50_seconds),
-    latency(service.latency_p99_seconds), figure(service.errors), figure(service.restarts),
+    replicasText(service), figure(service.calls), percentile(service.latency_p50_seconds),
+    percentile(service.latency_p99_seconds), figure(service.errors), figure(service.restarts),
   ]);
   if (state.cluster) drawMethods();
   drawAppTable("consumers", state.consumers, consumer => consumer.function, consumer => [
@@ -32,8 +39,9 @@ function drawMethods() {
 
 function drawMethod(table, body, method) {
   const {recent, last_error: error} = method;
-  const times = [recent.wait_mean_seconds, recent.run_mean_seconds, recent.latency_p50_seconds, recent.latency_p99_seconds];
-  const texts = [...times.map(latency), ...[method.calls, method.errors, method.unserved].map(figure), callTime(method.last_call_ms)];
+  const means = [recent.wait_mean_seconds, recent.run_mean_seconds].map(latency);
+  const percentiles = [recent.latency_p50_seconds, recent.latency_p99_seconds].map(percentile);
+  const texts = [...means, ...percentiles, ...[method.calls, method.errors, method.unserved].map(figure), callTime(method.last_call_ms)];
   const row = stackedRow(table, make("th", {scope: "row"}, make("bdi", {}, method.name)), ...texts.map(text => make("td", {}, text)));
   if (!row.isEqualNode(body.rows[0])) body.rows[0].replaceWith(row);
   if (!error) {
