@@ -155,10 +155,11 @@ class _Arguments:
 def _has_match(arguments: list[tuple[str, Any]], text: str) -> bool:
     """Return whether a value contains `text`; or, if that is NAME=VALUE, whether a value of that name equals VALUE."""
     wanted_name, _, wanted_value = text.partition("=")
-    is_exact = wanted_name.isidentifier() and bool(wanted_value)
+    is_exact = wanted_name.isidentifier() and bool(wanted_value.strip("="))  # Base64 may end in "=="
     for argument in arguments:
         for name, value in _leaves(*argument):
-            if is_exact and name.casefold() == wanted_name and value.casefold() == wanted_value:
+            is_named = bool(name and wanted_value) and name.casefold() == wanted_name
+            if is_named and wanted_value in (value.casefold(), repr(value).casefold()):
                 return True
             if not is_exact and text in value.casefold():
                 return True

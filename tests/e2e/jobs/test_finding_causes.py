@@ -73,6 +73,13 @@ def test_search_matches_parts_of_values_or_a_named_value_exactly(client: Client)
     assert found(client, argument="4711", error="KeyError") == found(client, argument="note=4711") == []
 
 
+def test_search_takes_base64_quoted_values_and_names_with_hyphens(client: Client) -> None:
+    job = failed(client, "charge", {"shop-id": 58, "link": "/?user=9"}, "YWJjZA==")
+    for text in ("YWJjZA==", "note='YWJjZA=='", "shop-id=58", "?user=9"):
+        assert found(client, argument=text) == [job.id], text
+    assert found(client, argument="shop-id=5") == []
+
+
 def test_hidden_arguments_match_nothing_and_hide_the_results_of_steps(client: Client) -> None:
     job = failed(client, "log_in", "hunter2")
 
