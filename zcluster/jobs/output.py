@@ -10,8 +10,10 @@ The supervisor rotates that file like any other log. Output never enters the sto
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import sys
 import threading
 import time
 from collections import deque
@@ -36,6 +38,12 @@ def _label(queue: str, job_id: str, created: int) -> str:
     return f"{queue}/{reference(job_id, created)}"
 
 
+def _last_drawing(line: str) -> str:
+    """Drop the text that was overwritten after a carriage return, such as the earlier states of a progress bar."""
+    start = line.rstrip("\r").rfind("\r") + 1
+    return line[start:]
+
+
 class Recorder:
     """Copies the lines of this process's jobs to the log of the cluster in `directory`."""
 
@@ -46,17 +54,26 @@ class Recorder:
         """Record what is written to a text stream. The object stays the same, since log handlers hold on to it."""
         vars(stream)["write"] = partial(self._write, stream.write)
 
+    def tap_replacements(self) -> None:
+        """Tap the streams that the user's code has opened anew on the standard descriptors, as for another encoding."""
+        for stream in (sys.stdout, sys.stderr):
+            if type(stream) is io.TextIOWrapper and "write" not in vars(stream):
+                with suppress(OSError, ValueError):  # it is closed, or has no descriptor
+                    if stream.fileno() in (1, 2):
+                        self.tap(stream)
+
     def _write(self, write: Callable[[str], int], text: str) -> int:
         written = write(text)
         run = current.get(None)
         if type(run) is not Run:  # a direct call has a subclass, and is not a job
             return written
-        thread = threading.get_ident()
-        *lines, rest = (run._unfinished_lines.pop(thread, "") + text).split("\n")
+        writer = (threading.get_ident(), id(write))
+        *lines, rest = (run._unfinished_lines.pop(writer, "") + text).split("\n")
+        rest = _last_drawing(rest)
         if len(rest) >= UNFINISHED_CHARACTERS_MAX:
             lines.append(rest)
         elif rest:
-            run._unfinished_lines[thread] = rest
+            run._unfinished_lines[writer] = rest
         if lines:
             self._append(run, lines)
         return written
@@ -66,11 +83,13 @@ class Recorder:
         if run._unfinished_lines:
             self._append(run, list(run._unfinished_lines.values()))
             run._unfinished_lines.clear()
+        self.tap_replacements()  # for the later jobs of this process
 
     def _append(self, run: Run, lines: list[str]) -> None:
         label = _label(run.queue, run.id, run._journal.record.created)
         now = round(time.time(), 3)
-        entries = "".join(json.dumps([label, now, run.attempt, line]) + "\n" for line in lines)
+        texts = (_last_drawing(line).rstrip("\r") for line in lines)
+        entries = "".join(json.dumps([label, now, run.attempt, text]) + "\n" for text in texts)
         append_to_log(self._path, entries.encode())
 
 
@@ -85,6 +104,7 @@ def start_recording() -> Recorder | None:
     recorder = Recorder(directory)
     for stream in runner.standard_streams():
         recorder.tap(stream)
+    recorder.tap_replacements()
     return recorder
 
 

@@ -106,7 +106,7 @@ class Run:
         self._used: set[str] = set()
         self._calls: dict[str, int] = {}  # name -> the calls of that step, or of that child's `result`, so far
         self._received: dict[str, int] = {}  # name -> the calls of `receive` so far
-        self._unfinished_lines: dict[int, str] = {}  # thread -> what it has printed since its last newline
+        self._unfinished_lines: dict[tuple[int, int], str] = {}  # the text since a newline, by thread and stream
 
     @property
     def enqueued_at(self) -> float:

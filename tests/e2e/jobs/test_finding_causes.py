@@ -145,6 +145,13 @@ def test_output_has_each_attempt_and_the_logs_have_each_line_once(client: Client
     assert shell(client, "jobs", "output", job.id).count(f"printer {SHOWN_MARKUP}") == 2
 
 
+def test_output_has_the_end_of_a_progress_bar_and_follows_a_reopened_stream(client: Client) -> None:
+    for _ in range(2):
+        job = client.jobs.enqueue("shop:draw_progress")
+        job.result(WAIT_S)
+        assert [line.text for line in job.output()] == ["a,b", "100%"]
+
+
 def test_logs_have_each_line_of_a_replica_once(client: Client) -> None:
     client.service("Model").say("hello from a replica").result(WAIT_S)
     until(lambda: "hello from a replica" in shell(client, "logs", "jobs", "-n", "100000"), WAIT_S)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 import time
 from typing import Any
 
@@ -23,6 +24,15 @@ def charge(customer: Any, note: str = "") -> int:
         raise ValueError(f"card expired {MARKUP}")
     print("paid", end="")
     return 12
+
+
+@zcluster.job
+def draw_progress() -> None:
+    sys.stderr.write("\r0%")
+    print("a,b", end="\r\n")
+    sys.stderr.write("\r50%\r")
+    sys.stderr.write("100%\n")
+    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
 
 
 @zcluster.job(hide_arguments=True)
