@@ -161,6 +161,8 @@ def load(
         _flush_log_handlers()
         unshareable = shared_descriptors.describe_new(earlier_descriptors, spec.socket_directory)
         unshareable += fork_safety.missing_threads(earlier_threads)
+        if _has_used_etcd():
+            unshareable.append("a client of etcd, even a closed one")
         others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
         warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
         warnings += _fork_warnings(module.__name__, unshareable)
@@ -273,6 +275,11 @@ def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
             f"workers are reserved for the queue {unknown[0]!r}, but {known}; "
             f"correct the name, or end the reservation with --workers {unknown[0]}=0"
         )
+
+
+def _has_used_etcd() -> bool:
+    store = sys.modules.get("zcluster.adapters.etcd.store")  # importing it needs an extra
+    return store is not None and bool(store.was_used())
 
 
 def _close_django_connections() -> None:

@@ -27,6 +27,11 @@ CHANCE: Final = random.SystemRandom()
 _forks_at_first_use: int | None = None
 
 
+def was_used() -> bool:
+    """Return whether `check_fork` would refuse a fork of this process."""
+    return _forks_at_first_use is not None
+
+
 def check_fork() -> None:
     """Refuse to use gRPC on both sides of a fork, where its calls would hang.
 
