@@ -18,7 +18,8 @@ _SYMPTOMS: Final = (NoQuorum, Unknown, Timeout, NotRunning)
 def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
     """Judge the exception of a job. On a cluster with its own data, every exception is the job's failure.
 
-    `Timeout` and `NotRunning` have other causes too, so they count only while the store or the streams do not answer.
+    An error counts only while the store or the streams do not answer. Its other causes, such as another cluster or a
+    stream that lacks servers, may never end. And after one lost answer, another run might apply a write twice.
     """
     if not isinstance(error, _SYMPTOMS):
         return False
@@ -26,8 +27,6 @@ def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
         client = connect()
         if client.systems.store.spec is not None:
             return False
-        if isinstance(error, NoQuorum | Unknown):
-            return True
         client.kv.get(PROBED_NAME, timeout=PROBE_S)
         client.stream(PROBED_NAME).info(timeout=PROBE_S)
     except Error as probe_error:
