@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from itertools import count
 from types import ModuleType
 from typing import NamedTuple
 
@@ -19,8 +22,11 @@ from tests.adapters.job_promises import PATIENCE_S
 from tests.adapters.nats_servers import NatsServers
 from tests.polling import until
 from zcluster.admin import lifecycle
-from zcluster.jobs import loop
-from zcluster.system.shared_data import Addresses
+from zcluster.jobs import loop, outages
+from zcluster.jobs.arrival import list_by_arrival
+from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, encode
+from zcluster.jobs.request import CLOCK
+from zcluster.system.shared_data import RESTORE_KEY, Addresses
 
 MISSING = missing("etcd") or missing("nats")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(MISSING), reason=MISSING or "")]
@@ -65,6 +71,80 @@ def test_hosts_share_a_function_and_keep_its_timeout(servers: Servers, tmp_path)
         assert [runner.id for runner in queue.runners if runner.local] == [own.id]
         with pytest.raises(zcluster.JobFailed, match="TaskTimeout"):
             b.jobs.enqueue(hang).result(PATIENCE_S)
+
+
+@pytest.mark.parametrize("seen_by", ["watch", "listing"])
+def test_order_of_a_key_does_not_depend_on_clocks(servers: Servers, monkeypatch, seen_by: str) -> None:
+    @zcluster.job(name=f"note-{seen_by}", queue=seen_by)
+    def note(text: str) -> None:
+        with zcluster.current_job().transaction("note") as step:
+            step.append(seen_by, text.encode())
+
+    with zcluster.connect("a") as client, ExitStack() as stack:
+        client.jobs.pause(seen_by)
+        if seen_by == "watch":
+            assert stack.enter_context(client.jobs.run(note)).wait_ready(PATIENCE_S)
+        with monkeypatch.context() as patch:
+            patch.setattr(CLOCK, "read", count(time.time_ns(), -1000).__next__)
+            jobs = [client.jobs.options(key="k", replace=text == "b").enqueue(note, text) for text in "abcde"]
+        jobs[2].cancel()
+        jobs[2].retry()
+        if seen_by == "listing":
+            stack.enter_context(client.jobs.run(note))
+        client.jobs.resume(seen_by)
+        for job in jobs[1:]:
+            job.result(PATIENCE_S)
+        assert client.kv.get(seen_by) == b"bdec"
+
+
+def test_restored_jobs_keep_the_order_of_their_times(servers: Servers) -> None:
+    keys = QueueKeys("restored")
+    with zcluster.connect("a") as client:
+
+        def store(job_id: str, queued: int) -> None:
+            client.kv.put(keys.jobs + job_id, encode(JobRecord(FORMAT, "f", queued, queued, b"", keep=0)))
+
+        store("a", 3)
+        store("b", 2)
+        client.kv.put(RESTORE_KEY, b"")
+        store("c", 1)
+        listing = list_by_arrival(client.kv.backend, keys, PATIENCE_S)
+        client.kv.delete(RESTORE_KEY)
+    assert list(listing.values) == [keys.jobs + job_id for job_id in "bac"]
+
+
+@pytest.mark.parametrize("error", [zcluster.NoQuorum, zcluster.Unknown])
+def test_error_is_the_jobs_own_while_the_servers_answer(servers: Servers, monkeypatch, error) -> None:
+    monkeypatch.setattr(outages, "PROBE_S", PATIENCE_S)
+    with zcluster.connect("a") as client:
+        assert not outages.is_from_outage(error("from another cluster"), lambda: client)
+
+
+CLOSES_ITS_CLIENT = """
+import gc, time, zcluster
+
+with zcluster.connect("a") as client:
+    client.kv.get("setting")
+del client
+gc.collect()
+time.sleep(0.5)  # gRPC's threads end
+
+
+@zcluster.job(queue="settings")
+def visit():
+    return zcluster.connect("a").kv.increment("visits")
+"""
+
+
+def test_deployed_module_may_use_etcd_at_import(servers: Servers, tmp_path) -> None:
+    (tmp_path / "closing.py").write_text(CLOSES_ITS_CLIENT)
+    command = [sys.executable, "-m", "zcluster", "-c", "a"]
+    subprocess.run([*command, "deploy", "closing"], cwd=tmp_path, check=True)
+    try:
+        with zcluster.connect("a") as client:
+            assert client.jobs.options(queue="settings").enqueue("closing:visit").result(PATIENCE_S) == 1
+    finally:
+        subprocess.run([*command, "undeploy"], check=True)
 
 
 def test_host_without_its_lease_stops_the_runs_that_another_would_repeat(servers, tmp_path, monkeypatch) -> None:

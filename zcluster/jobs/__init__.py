@@ -12,6 +12,7 @@ Read in this order:
     records       the keys, and the stored format
     transitions   the ways in which a job's record changes
     backlog       the jobs of a queue in memory: which could start, and which are due for deletion. Pure
+    arrival       the order of a key's jobs on several hosts
     scheduler     the decisions of a job runner: what to write, start and stop. Pure, like its parts: `workload`
                   (its own runs), `timetable` (schedules), `sweeper` (deletions), `sharing` (hosts) and `figures`
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue

@@ -38,7 +38,8 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
     Attributes:
         value: the stored bytes of `record`.
-        place: its position in the order. That is `record.queued`, unless it has arrived after a misdated job.
+        place: its position in the order. That is `record.queued`, unless it has arrived after a misdated job,
+            or `Backlog.follows_arrival` has moved it.
         current: no newer version is known.
         timed_out: `record.due` has come.
         delayed: it waits for a time or a signal.
@@ -154,6 +155,7 @@ class Line:
         active: the number of those that have a job runner.
         replaceable: those that have not begun, by id.
         replaced_before: the place in the order of the newest job with `replace`.
+        last_place: the highest place that any of them has had.
     """
 
     def __init__(self) -> None:
@@ -162,6 +164,7 @@ class Line:
         self.waiting = Heap()
         self.replaceable: dict[str, Entry] = {}
         self.replaced_before = 0
+        self.last_place = 0
 
 
 def ready_rank(entry: Entry) -> Rank:
@@ -196,6 +199,7 @@ class Backlog:
         withheld: the functions whose adoptable jobs do not become ready.
         now: the time of day, as last seen.
         is_loading: jobs are put in the order of a listing, and not in that of their arrival.
+        follows_arrival: a job joins the end of its key's line, whatever its time. Listings must come from `arrival`.
     """
 
     def __init__(
@@ -215,6 +219,7 @@ class Backlog:
         self.withheld: set[str] = set()
         self.now = NEVER
         self.is_loading = False
+        self.follows_arrival = False
         self._countdowns: list[Countdown] = []  # a heap
         self._last_place = self._last_moved_place = 0
         self._is_guest = is_guest
@@ -239,6 +244,8 @@ class Backlog:
             entry.place = old.place
         elif not record.ended:
             entry.place = self._next_place(record.queued)
+            if self.follows_arrival and record.key in self.lines:
+                entry.place = max(entry.place, self.lines[record.key].last_place + 1)
         self.jobs[job_id] = entry
         if old is not None:
             self._unindex(old)
@@ -451,6 +458,7 @@ class Backlog:
         record = entry.record
         line = self.lines.get(record.key) or self.lines.setdefault(record.key, Line())
         line.size += 1
+        line.last_place = max(line.last_place, entry.place)
         line.active += bool(record.runner)
         if record.state != "waiting":
             return
@@ -459,7 +467,7 @@ class Backlog:
         if not record.started:
             line.replaceable[entry.id] = entry
             candidates = [entry]
-        is_order_unknown = self.is_loading and self._is_future(record.queued)
+        is_order_unknown = self.is_loading and not self.follows_arrival and self._is_future(record.queued)
         if record.replace and entry.place > line.replaced_before and not is_order_unknown:
             line.replaced_before = entry.place
             candidates = list(line.replaceable.values())

@@ -41,6 +41,7 @@ from zcluster.errors import (
     WorkerDied,
 )
 from zcluster.jobs import logs, records, stacks
+from zcluster.jobs.arrival import Listing, RevisionLister, list_by_arrival
 from zcluster.jobs.backlog import Entry
 from zcluster.jobs.board import Board
 from zcluster.jobs.exceptions import describe
@@ -311,8 +312,7 @@ class QueueLoop:
         """
         scheduler, kv = self._scheduler, self._kv
         if self._watch is None:
-            revision = kv.revision()
-            listing = kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S)
+            revision, listing = self._list_queue()
             scheduler.set_time(time.time_ns())
             scheduler.load(listing)
             self._watch = InboxWatch(kv, scheduler.keys.prefix, revision, self._post_changes)
@@ -329,6 +329,14 @@ class QueueLoop:
         except LimitReached:
             self._make_room()
             raise
+
+    def _list_queue(self) -> Listing:
+        kv, scheduler = self._kv, self._scheduler
+        if scheduler.site and isinstance(kv.backend, RevisionLister):
+            scheduler.backlog.follows_arrival = True
+            return list_by_arrival(kv.backend, scheduler.keys, LIST_TIMEOUT_S)
+        revision = kv.revision()
+        return Listing(revision, kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S))
 
     def _stop_if_cut_off(self) -> None:
         """Without a lease, stop the runs that another host may take over. For any thread: the loop may be blocked."""

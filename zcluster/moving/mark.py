@@ -11,8 +11,9 @@ from typing import Final
 import msgspec
 
 from zcluster.errors import Conflict
+from zcluster.system.shared_data import RESTORE_KEY
 
-KEY: Final = "zcluster/restore"
+KEY: Final = RESTORE_KEY
 
 
 class Mark(msgspec.Struct, frozen=True):

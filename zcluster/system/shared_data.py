@@ -18,6 +18,8 @@ from zcluster.guest.unfaked import read_bytes
 from zcluster.text.addresses import hide_secrets
 
 FILE: Final = "keys/shared-data.json"
+RESTORE_KEY: Final = "zcluster/restore"
+"""The key in etcd that a restore writes first and last; see `zcluster.moving.mark`."""
 
 
 class Addresses(msgspec.Struct, frozen=True):

@@ -42,6 +42,8 @@ from zcluster.errors import (
 from zcluster.machines.kv.operations import is_counter
 
 T = TypeVar("T")
+Pairs = tuple[int, dict[str, Any]]
+"""The revision of a listing, and etcd's KeyValue for each of its keys."""
 
 OPS_MAX: Final = 128
 """etcd's default limit on the operations of a transaction (--max-txn-ops, embed.DefaultMaxTxnOps)."""
@@ -267,6 +269,11 @@ def _list_page(prefix: str, after: str | None, limit: int) -> Calls[list[Any]]:
 
 
 def list_keys(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
+    _, pairs = yield from list_pairs(prefix, after, limit, serializable)
+    return {key: pair.value for key, pair in pairs.items()}
+
+
+def list_pairs(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[Pairs]:
     """List the keys at one revision, in pages of about PAGE_BYTES."""
     while True:
         try:
@@ -283,23 +290,23 @@ def _range_after(prefix: str, after: str | None) -> tuple[bytes, bytes]:
     return first, end
 
 
-def _list_once(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
+def _list_once(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[Pairs]:
     first, end = _range_after(prefix, after)
-    pairs: dict[str, bytes] = {}
+    pairs: dict[str, Any] = {}
     page_keys = PAGE_KEYS
     at = 0  # the revision of the first page, at which the others are read
     while len(pairs) != limit:
         wanted = page_keys if limit is None else min(page_keys, limit - len(pairs))
         message = m.RangeRequest(key=first, range_end=end, limit=wanted, revision=at, serializable=serializable)
         answer = yield _range(message)
-        pairs.update((key_text(pair.key), pair.value) for pair in answer.kvs)
+        pairs.update((key_text(pair.key), pair) for pair in answer.kvs)
+        at = at or answer.header.revision
         if not answer.more:
             break
-        at = at or answer.header.revision
         first = answer.kvs[-1].key + b"\0"
         size = sum(len(pair.key) + len(pair.value) for pair in answer.kvs) // len(answer.kvs) + 1
         page_keys = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // size))
-    return pairs
+    return at, pairs
 
 
 # -- leases -----------------------------------------------------------------------------------------------------------

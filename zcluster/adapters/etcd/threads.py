@@ -120,6 +120,9 @@ class EtcdBackend(Backend):
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
         return self._connection.run(read_steps(op, consistency), timeout)
 
+    def list_with_revisions(self, prefix: str, timeout: float) -> calls.Pairs:
+        return self._connection.run(calls.list_pairs(prefix, None, None, serializable=False), timeout)
+
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         return self._connection.run(calls.pipeline(ops), timeout)
 
