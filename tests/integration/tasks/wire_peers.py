@@ -37,6 +37,7 @@ class HandCall:
         self.number = 0
         self.prepared = prepared if prepared is not None else make_ready()
         self.payload, self.buffers, self.flags = payload, buffers, flags
+        self.trace = b""
         self.sent = False
         self.on_reclaimed: Any = None
         self.results: list[Any] = []
