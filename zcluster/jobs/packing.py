@@ -10,6 +10,7 @@ unset fields, and the notes of a datetime are the name of its zone. Values witho
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import typing
 from collections import Counter, OrderedDict, defaultdict
@@ -147,6 +148,33 @@ def unpacker(annotation: Any) -> Callable[[Any], Any]:
         return _convert(plain, annotation, notes)
 
     return unpack
+
+
+def fill_defaults(decoded: Any) -> Any:
+    """Give the dataclass instances in a decoded value their defaults, in place, as their `__init__` would.
+
+    msgspec leaves those in the class, where neither `vars` nor its own encoder finds them.
+    """
+    pending = [decoded]
+    seen: set[int] = set()  # a `__post_init__` may have made a cycle
+    while pending:
+        value = pending.pop()
+        kind = type(value)
+        if kind in ATOMS or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if kind in (list, tuple, set, frozenset, dict):
+            items = value.values() if kind is dict else value
+            if not ATOMS.issuperset(map(type, items)):
+                pending.extend(items)
+        elif dataclasses.is_dataclass(kind):
+            for field in dataclasses.fields(kind):
+                if field.init:
+                    item = getattr(value, field.name, None)
+                    pending.append(item)
+                    if item is field.default and hasattr(value, "__dict__"):
+                        vars(value).setdefault(field.name, item)
+    return decoded
 
 
 def _convert(plain: Any, annotation: Any, notes: Notes) -> Any:

@@ -21,7 +21,7 @@ import msgspec
 
 from zcluster.errors import WrongType
 from zcluster.jobs.difference import ATOMS, difference
-from zcluster.jobs.packing import pack, unpacker
+from zcluster.jobs.packing import fill_defaults, pack, unpacker
 from zcluster.jobs.packing import pack_atoms as _encode
 
 SHAPES_MAX: Final = 256
@@ -276,9 +276,9 @@ class Signature:
         """
 
         def decode(converter: Converter, raw: msgspec.Raw) -> Any:
-            if not converter.is_plain and is_replay():
-                return converter.decode_again(raw)
-            return converter.decode(raw)
+            if converter.is_plain:
+                return converter.decode(raw)
+            return fill_defaults(converter.decode_again(raw) if is_replay() else converter.decode(raw))
 
         positional, keywords = _split(data)
         args, kwargs, label = [], {}, ""

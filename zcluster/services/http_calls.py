@@ -17,7 +17,7 @@ import msgspec
 
 from zcluster.actors.connection import AS_UPLOAD
 from zcluster.errors import Unpicklable
-from zcluster.jobs.packing import MARK, pack_atoms
+from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
 from zcluster.jobs.shell_arguments import item_converter
 from zcluster.jobs.values import PLAIN, Converter, Signature
 from zcluster.platform.clock import monotonic
@@ -199,7 +199,7 @@ class HttpCall:
         if _is_json(converted):  # converting would only turn 3 into 3.0, or drop keys that a TypedDict lacks
             return value
         self._converted.append(parameter)
-        return converted
+        return fill_defaults(converted)
 
     def _is_left_blank(self, name: str, parts: list[Part]) -> bool:
         """Return whether a field is empty although its annotation takes no empty text. Browsers send such fields."""
@@ -218,7 +218,7 @@ class HttpCall:
         mismatch = ""
         for reading in _readings(parts):
             try:
-                return converter.decode(pack_atoms(reading))
+                return fill_defaults(converter.decode(pack_atoms(reading)))
             except Exception as error:
                 if not mismatch or type(reading) is dict:  # the error about an object names its field
                     mismatch = self._parameters.mismatch(parameter, error)

@@ -386,3 +386,21 @@ def test_a_part_that_cannot_be_replayed_is_named(caplog: pytest.LogCaptureFixtur
 @pytest.mark.parametrize("pickled", [KeyError("a"), (KeyError, ("a",), {})])
 def test_the_exceptions_of_the_previous_release_are_replayed(pickled: object) -> None:
     assert repr(load_exception(msgspec.msgpack.encode(("text", pickle.dumps(pickled))))) == "KeyError('a')"
+
+
+@dataclass(frozen=True)
+class Size:
+    width: int
+    height: int = 2
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+def test_a_returned_argument_has_the_defaults_that_its_sender_left_out(is_replay: bool) -> None:
+    def echo(sizes: dict[str, list[Size]]) -> dict[str, list[Size]]:
+        return sizes
+
+    signature = Signature(echo)
+    sent = UNTYPED.encode_arguments([{"a": [{"width": 1}, {"width": 1, "height": 3}]}], {})
+    (sizes,), _ = signature.decode_arguments(sent, lambda: is_replay)
+    stored = signature.result.encode(sizes, "the result")
+    assert shown(stored) == {"a": [{"width": 1, "height": 2}, {"width": 1, "height": 3}]}
