@@ -8,6 +8,7 @@ An upload has no types of its own. Each of its arguments is a list of parts, tex
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -104,6 +105,26 @@ class Parameters:
     def _signature(self) -> Signature:
         return Signature(self._get_method())
 
+    @cached_property
+    def _wrapped_signature(self) -> inspect.Signature | None:
+        """That of the function inside a decorator, if there is one."""
+        method = self._get_method()
+        if self._is_batched or not hasattr(method, "__wrapped__"):
+            return None
+        with suppress(TypeError, ValueError):
+            return inspect.signature(method)
+        return None
+
+    def may_shift(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Return whether a call can work only if a decorator adds or removes arguments."""
+        if self._wrapped_signature is None or not args:
+            return False
+        try:
+            self._wrapped_signature.bind(*args, **kwargs)
+        except TypeError:
+            return True
+        return False
+
     def converter(self, parameter: int | str) -> Converter:
         converter = self._signature.converter(parameter)
         if not self._is_batched:
@@ -156,7 +177,11 @@ class HttpCall:
         if self._encoding == AS_UPLOAD:
             convert = self._from_parts
             kwargs = {name: parts for name, parts in kwargs.items() if not self._is_left_blank(name, parts)}
-        positional = [convert(position, value) for position, value in enumerate(args)]
+        if self._encoding != AS_UPLOAD and self._parameters.may_shift(args, kwargs):
+            self.mismatch = "args do not match the parameters inside the method's decorator; send kwargs"
+            positional = list(args)
+        else:
+            positional = [convert(position, value) for position, value in enumerate(args)]
         keywords = {name: convert(name, value) for name, value in kwargs.items()}
         if self.mismatch:
             self._parameters.warn("is called with unconverted JSON", self.mismatch)
