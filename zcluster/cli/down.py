@@ -37,11 +37,13 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
         names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
     doomed = [name for name in names if purge and find_directory(name).exists()]
     if doomed:
-        app.confirm(f"Remove {', '.join(doomed)} and all data?")
+        data = "all data on this host" if any(map(_shares_data, doomed)) else "all data"
+        app.confirm(f"Remove {', '.join(doomed)} and {data}?")
     done: list[dict[str, Any]] = []
     failed: Error | None = None
     for name in names:
         existed = find_directory(name).exists()
+        shared = purge and _shares_data(name)
         app.transient(f"   stopping {name} …")
         try:
             ran = lifecycle.down(name, timeout, purge=purge)
@@ -55,7 +57,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
             continue
         app.clear_transient()
         done.append({"cluster": name, "was_running": ran, "purged": purge and existed})
-        app.say(f'Cluster "{name}" {_result_text(ran=ran, existed=existed, purge=purge)}')
+        app.say(f'Cluster "{name}" {_result_text(ran=ran, existed=existed, purge=purge, shared=shared)}')
     if every and not names:
         app.say("There is no cluster" if purge else "No cluster is running")
     app.emit({"clusters": done} if every else done[0])
@@ -63,7 +65,17 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
         ctx.exit(failed.exit_code)
 
 
-def _result_text(*, ran: bool, existed: bool, purge: bool) -> str:
+def _shares_data(name: str) -> bool:
+    from zcluster.config import find_directory, load_spec
+    from zcluster.errors import Error
+
+    try:
+        return load_spec(find_directory(name)).shares_data
+    except (Error, OSError):  # a damaged cluster can still be purged
+        return False
+
+
+def _result_text(*, ran: bool, existed: bool, purge: bool, shared: bool) -> str:
     """Say what `down` has done to a cluster and its data."""
     if ran:
         text = "stopped"
@@ -71,6 +83,8 @@ def _result_text(*, ran: bool, existed: bool, purge: bool) -> str:
         text = "was not running"
     else:
         text = "does not exist"
+    if purge and shared:
+        return f"{text}; its files on this host were removed, and the shared data is kept"
     if purge and existed:
         return f"{text}; its data was removed"
     if ran:
