@@ -128,13 +128,33 @@ def test_a_job_is_found_in_etcd_and_its_output_on_the_host(host: Cluster) -> Non
     assert "books" in command("streams trend --for 1ms") and "default" in command("jobs trend --for 1ms")
 
 
+@pytest.mark.parametrize("ttl", [1, 59.7])
+def test_only_a_host_rounds_a_ttl_up(servers: Servers, host: Cluster, ttl: float) -> None:
+    with zcluster.connect(servers.kv) as direct, pytest.raises(zcluster.NotSupported, match="ask for a ttl"):
+        direct.kv.put("brief", b"", ttl=ttl)
+    assert program(f"put brief 1 --ttl {ttl}").count("rounded a ttl up") == 1
+
+
+def test_every_call_with_a_ttl_rounds_it(host: Cluster) -> None:
+    from zcluster.adapters.etcd.store import warn_once_of_rounding  # it needs the extra
+
+    warn_once_of_rounding.cache_clear()
+    with pytest.warns(RuntimeWarning) as caught, zcluster.connect() as client, client.lease(ttl=59.7) as lease:
+        assert lease.alive
+        assert asyncio.run(client.aio.kv.increment("visits", ttl=59.7)) == 1
+        assert client.kv.renew("visits", 600.5)
+        assert 500 < (client.kv.ttl("visits") or 0) <= 601
+        client.kv.delete("visits")
+    assert sum("rounded a ttl up" in str(warning.message) for warning in caught) == 1
+
+
 def test_each_host_has_its_own_services(servers: Servers, host: Cluster) -> None:
     command(f"-c second up -n 1 {servers.flags}")
     command("-c second deploy shop")
     assert "second" in command("-c second call Desk host")
     assert "default" in command("call Desk host")
     command("-c second undeploy")
-    command("-c second down --purge")
+    assert "the shared data is kept" in command("-c second down --purge")
     with zcluster.connect() as client:
         assert client.service("Desk").host().result(60) == "default"
         client.jobs.enqueue("shop:bill", "tea").result(60)

@@ -36,9 +36,9 @@ class Etcd(System):
 
     name = ADAPTERS["etcd"].name
 
-    def __init__(self, address: str, *, must_answer: bool = True) -> None:
+    def __init__(self, address: str, *, must_answer: bool = True, rounds_ttls: bool = False) -> None:
         self.address = address
-        self._parsed = etcd_address.parse(address)
+        self._parsed = etcd_address.parse(address)._replace(rounds_ttls=rounds_ttls)
         self._closed = False
         self._connect()
         if not must_answer:

@@ -49,7 +49,7 @@ class SharedSystem(System):
         if self._closed:
             raise Closed(CLOSED)
         if self._scheme == "etcd":
-            return Etcd(self.address, must_answer=False)
+            return Etcd(self.address, must_answer=False, rounds_ttls=True)
         if not self.address:
             raise NotSupported(
                 f"cluster {self._host.name!r} keeps its data in etcd, which has no streams; name NATS for them: "

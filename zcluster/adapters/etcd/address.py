@@ -38,6 +38,8 @@ class EtcdAddress(NamedTuple):
     name: str
     password: str
     files: dict[str, str]
+    rounds_ttls: bool = False
+    """Whether a ttl that etcd cannot keep is rounded up instead of refused."""
 
     @property
     def shown(self) -> str:

@@ -72,7 +72,11 @@ class Backoff(NamedTuple):
     conflicts: int
 
 
-Calls = Generator[Request | Backoff, Any, T]
+class LongerTtl(NamedTuple):
+    """Yielded in place of a request to ask whether a ttl may be rounded up. The answer is a bool."""
+
+
+Calls = Generator[Request | Backoff | LongerTtl, Any, T]
 
 
 def encoded(key: str) -> bytes:
@@ -212,7 +216,7 @@ def update(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
         The result or the error of each.
     """
     if ttl_ms is not None:
-        _whole_seconds(ttl_ms)
+        yield from _whole_seconds(ttl_ms)
     conflicts = 0
     while True:
         pair = yield from _read_pair(key)
@@ -310,16 +314,18 @@ def _list_once(prefix: str, after: str | None, limit: int | None, serializable: 
 
 
 # -- leases -----------------------------------------------------------------------------------------------------------
-def _whole_seconds(ttl_ms: int) -> int:
+def _whole_seconds(ttl_ms: int) -> Calls[int]:
     """Convert a ttl to seconds.
 
     Raises:
-        NotSupported: The ttl is no whole number of seconds.
+        NotSupported: The ttl is no whole number of seconds, and may not be rounded up.
     """
     seconds, rest = divmod(ttl_ms, 1000)
-    if rest:
+    if not rest:
+        return seconds
+    if not (yield LongerTtl()):
         raise NotSupported(f"etcd counts whole seconds: ask for a ttl of {seconds + 1} instead of {ttl_ms / 1000:g}")
-    return seconds
+    return seconds + 1
 
 
 def is_key_lease(lease: int) -> bool:
@@ -347,16 +353,17 @@ def grant(lease: int, ttl_ms: int) -> Calls[int]:
     """Grant a lease and return its id.
 
     Raises:
-        NotSupported: If etcd would keep it longer than requested.
+        NotSupported: If etcd would keep it longer than requested, and the ttl may not be rounded up.
     """
-    seconds = _whole_seconds(ttl_ms)
+    seconds = yield from _whole_seconds(ttl_ms)
     try:
         answer = yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
         granted = answer.TTL
     except LeaseExists:
         answer = yield Request(m.TIME_TO_LIVE, m.LeaseTimeToLiveRequest(ID=lease), READ)
         granted = answer.grantedTTL
-    if granted > seconds:  # its shortest is one and a half election timeouts, rounded up (MinLeaseTTL)
+    # etcd's shortest lease is one and a half election timeouts, rounded up (MinLeaseTTL).
+    if granted > seconds and not (yield LongerTtl()):
         yield from revoke(lease)
         raise NotSupported(
             f"this etcd keeps leases for at least {granted} s: ask for a ttl from {granted} on instead of {seconds}"
@@ -416,7 +423,7 @@ def ttl(key: str) -> Calls[float | None]:
 
 def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
     """Restart a ttl with a keep-alive. A different ttl needs a put, because a lease's ttl is fixed."""
-    seconds = None if ttl_ms is None else _whole_seconds(ttl_ms)
+    seconds = None if ttl_ms is None else (yield from _whole_seconds(ttl_ms))
     conflicts = 0
     while True:
         pair = yield from _read_pair(key)

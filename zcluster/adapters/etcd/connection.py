@@ -29,7 +29,7 @@ from zcluster.adapters.etcd.attempts import (
     backoff,
     refusal,
 )
-from zcluster.adapters.etcd.store import CHANCE, UPDATES, check_fork
+from zcluster.adapters.etcd.store import CHANCE, UPDATES, check_fork, warn_once_of_rounding
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Target, Update, UpdateQueues
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.client.shield import interruptible
@@ -143,6 +143,8 @@ class Connection(ABC):
                 try:
                     if isinstance(request, calls.Backoff):
                         answer = yield Sleep(backoff(request.conflicts, CHANCE.random(), give_up - monotonic()))
+                    elif isinstance(request, calls.LongerTtl):
+                        answer = self._allow_longer_ttl()
                     else:
                         answer = yield from self._ask(request, give_up)
                 except Error as error:
@@ -152,6 +154,11 @@ class Connection(ABC):
         except StopIteration as done:
             result: T = done.value
             return result
+
+    def _allow_longer_ttl(self) -> bool:
+        if self.address.rounds_ttls:
+            warn_once_of_rounding()
+        return self.address.rounds_ttls
 
     def _ask(self, request: calls.Request, give_up: float) -> Steps[Any]:
         """Send one request and return its answer. Log in, change the node and retry as far as `Attempts` allows."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import warnings
+from functools import cache
 from itertools import chain
 from typing import Any, Final
 
@@ -46,6 +48,12 @@ def check_fork() -> None:
             "etcd cannot be reached from a process that was forked after its parent had used etcd: start it with "
             "multiprocessing.get_context('spawn'), or connect after the fork only"
         )
+
+
+@cache
+def warn_once_of_rounding() -> None:
+    text = "zcluster rounded a ttl up: this cluster's data is in etcd, which takes whole seconds, by default from 2 on"
+    warnings.warn(text, RuntimeWarning, stacklevel=1)
 
 
 def is_serializable(consistency: Consistency | AtReplica) -> bool:
