@@ -95,8 +95,6 @@ def explain_capacities(status: Status) -> tuple[list[Problem], list[Fix]]:
     for capacity in status.capacities:
         if not capacity.limit or capacity.percent < NEAR_PERCENT:
             continue
-        if status.shared_data is not None and capacity.name in ("streams", "streams_bytes"):
-            continue  # the nodes' streams are hidden, and trimming would delete the records in NATS
         problems.append(_problem(capacity))
         if capacity.name == "streams_bytes":
             fixes.append(Fix("streams", (), "trim_streams"))

@@ -11,7 +11,6 @@ from zcluster.config import ClusterSpec, Settings, highest_value
 from zcluster.status.capacities import describe_capacities, explain_capacities
 from zcluster.status.judge import DATA_PROBLEMS
 from zcluster.status.replies import NodeReply, RouterReply
-from zcluster.status.shared_data import SharedData
 
 CAPACITIES = {
     "store_bytes": "quota_bytes",
@@ -28,7 +27,7 @@ CAPACITIES = {
 LIMITS = dict.fromkeys(CAPACITIES.values(), 100)
 
 
-def explain(name, used, *, limits=LIMITS, version=6, shared_data=None):
+def explain(name, used, *, limits=LIMITS, version=6):
     settings = Settings(**LIMITS)
     spec = ClusterSpec(format=1, name="c", cluster_id="id", settings=settings, nodes=(), socket_directory="")
     node = {"role": "leader", "term": 1, "leader": 1, "commit_index": 1, "last_applied": 1, "quota_bytes": 100}
@@ -38,7 +37,7 @@ def explain(name, used, *, limits=LIMITS, version=6, shared_data=None):
     router = RouterReply(queued=node.get("queued_tasks", 0))
     capacities = describe_capacities(spec, {"n1": NodeReply.read(node)}, router)
     assert [capacity.name for capacity in capacities] == list(CAPACITIES)
-    problems, fixes = explain_capacities(SimpleNamespace(capacities=capacities, shared_data=shared_data))
+    problems, fixes = explain_capacities(SimpleNamespace(capacities=capacities))
     return problems, [text(fix) for fix in fixes]
 
 
@@ -65,8 +64,3 @@ def test_no_fix_asks_for_more_than_a_setting_allows():
     most = highest_value("leases_max")
     assert explain("leases", most, limits=LIMITS | {"leases_max": most - 1})[1][0].endswith(f"leases_max {most}")
     assert explain("leases", most, limits=LIMITS | {"leases_max": most})[1] == []
-
-
-def test_hidden_streams_are_not_reported_as_full():
-    assert explain("streams", 100, shared_data=SharedData()) == ([], [])
-    assert explain("streams_bytes", 100, shared_data=SharedData()) == ([], [])
