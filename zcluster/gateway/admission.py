@@ -25,6 +25,7 @@ from zcluster.gateway.budget import Budget
 from zcluster.gateway.problems import Outcome, Problem
 from zcluster.gateway.stopping import StopWatcher
 from zcluster.gateway.tokens import Rights, Token
+from zcluster.services.handle import ServiceRef
 
 RETRY_S: Final = 0.2
 LOGGER: Final = logging.getLogger("zcluster.gateway")
@@ -37,6 +38,7 @@ class Caller:
         stored: The value of the token's `key` in the store.
         waits: One function for each of its waiting reads, which ends that request with a problem.
         calls: The same for its running calls of services.
+        services: Those that have answered it, by name. Making a handle takes a twentieth of a call's time.
     """
 
     def __init__(self, name: str, token: Token, stored: bytes, kv: AsyncKV, budget: Budget) -> None:
@@ -51,6 +53,7 @@ class Caller:
         self.is_removed = False
         self.waits: set[Callable[[Problem], None]] = set()
         self.calls: set[Callable[[Problem], None]] = set()
+        self.services: dict[str, ServiceRef] = {}
 
     def require_read(self, resource: str) -> None:
         """Raise a Problem unless the token may read this resource."""

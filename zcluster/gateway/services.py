@@ -72,7 +72,7 @@ async def call(exchange: Exchange) -> Response | None:
 
 async def _result(exchange: Exchange, name: str, method: str, arguments: Arguments) -> Any:
     """Make the call, and wait for its result."""
-    service = exchange.client.service(name).__service__
+    service = exchange.caller.services.get(name) or exchange.client.service(name).__service__
     context = CallContext(http=AS_UPLOAD if isinstance(arguments, uploads.Upload) else AS_JSON)
     async with exchange.waiting():
         future = service.call(method, tuple(arguments.args), arguments.kwargs, context)
@@ -87,6 +87,7 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
     error = future.exception()
     if error is not None:
         raise _problem(error, name, method, has_run=isinstance(future, RoutedCall) and future.retried > 0)
+    exchange.caller.services[name] = service
     result = future.result()
     if isinstance(result, CallFailed):  # a replica on Ray returns it
         raise _problem(result, name, method)
