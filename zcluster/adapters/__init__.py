@@ -11,7 +11,7 @@
     job_store   the store that `connect()` reaches in a job there
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream
-    hosts       checking the login and the hosts of an address
+    hosts       checking the login and the hosts of an address; `tls` loads its certificates
 
 An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
 the system and says what to do instead. The packages of these systems are imported only when they are used.

@@ -177,8 +177,8 @@ class Launchers:
         else:
             assert self._cluster is not None
             self._pool = TaskPool(self._cluster, fork.program)
-            self._pool.task_options = replace(self._pool.task_options, extra=((GRACE, int(fork.grace_s * SECOND)),))
-            self._pool.task_options = replace(self._pool.task_options, output=fork.program.output_mode)
+            grace = (GRACE, int(fork.grace_s * SECOND))
+            self._pool.task_options = replace(self._pool.task_options, extra=(grace,), output=fork.program.output_mode)
         if self._cluster is None:
             extra = ((JOB_STORE, store.hex()), (ONE_THREAD, _need_one_thread(functions)))
             self._pool = self._pool.options()  # a view, so that the program's tasks keep their options

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import ssl
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import NamedTuple
 
 from zcluster.adapters.etcd.address import EtcdAddress
+from zcluster.adapters.tls import tls_context
 
 
 class Usage(NamedTuple):
@@ -38,8 +37,4 @@ def read_usage(address: EtcdAddress, node: int, timeout: float) -> Usage | None:
 def _connection(address: EtcdAddress, node: int, timeout: float) -> HTTPConnection:
     if not address.files:
         return HTTPConnection(address.targets[node], timeout=timeout)
-    paths = {name: os.path.expanduser(path) for name, path in address.files.items()}
-    context = ssl.create_default_context(cafile=paths.get("ca"))
-    if "cert" in paths:
-        context.load_cert_chain(paths["cert"], paths["key"])
-    return HTTPSConnection(address.targets[node], timeout=timeout, context=context)
+    return HTTPSConnection(address.targets[node], timeout=timeout, context=tls_context(address.files))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import ssl
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from zcluster.adapters.hosts import check_login, host_and_port
+from zcluster.adapters.tls import tls_context
 from zcluster.errors import InvalidInput
 
 PORT: Final = 4222
@@ -45,13 +44,10 @@ class NatsAddress(NamedTuple):
         """
         if not self.files:
             return {"servers": [f"nats://{target}" for target in self.targets], **self.login}
-        paths = {name: os.path.expanduser(path) for name, path in self.files.items()}
         try:
-            context = ssl.create_default_context(cafile=paths.get("ca"))
-            if "cert" in paths:
-                context.load_cert_chain(paths["cert"], paths["key"])
+            context = tls_context(self.files)
         except OSError as error:
-            raise InvalidInput(f"NATS: cannot use {', '.join(paths.values())} for TLS: {error}") from None
+            raise InvalidInput(f"NATS: cannot use {', '.join(self.files.values())} for TLS: {error}") from None
         return {"servers": [f"tls://{target}" for target in self.targets], "tls": context, **self.login}
 
 
