@@ -67,7 +67,7 @@ AS_UPLOAD: Final = "upload"
 
 
 class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
-    """What a service's caller tells the replica about a call, besides its arguments.
+    """The metadata that travels with a service's call, besides its arguments.
 
     It is encoded by name, and a replica skips unknown names. So a release may add a field with a default.
 

@@ -26,7 +26,7 @@ Each file imports only those above it:
     job_environment
                  give a job runner the variables of its environment file
     job_program  import a deployed module, and decide where its processes come from
-    known_import what a job runner tells its successor about that import
+    known_import the record of that import for the next job runner
     job_runner   the process that the supervisor keeps alive for a deployed module
     restore      create a cluster from a backup, atomically
     recover      create a cluster from one node's data after a majority is lost

@@ -1,4 +1,4 @@
-"""What a job runner tells its successor about a module that each process must import: `run/MODULE.import`.
+"""A job runner's record, for its successor, of a module that each process must import: `run/MODULE.import`.
 
 With it, the successor's processes import the module while the successor does. The first import of some code must be
 alone, because it may download a model or migrate a database. So the record holds only for unchanged files under the

@@ -37,7 +37,7 @@ from zcluster.text.formatting import plural
 
 PAGE: Final = 2_000
 SCAN_PAGE: Final = 500
-"""A replica serves nobody else while it lists, so a scan of all jobs asks for few at a time."""
+"""A listing blocks a replica's other requests, so a scan of all jobs uses small pages."""
 
 
 class StoredJob(NamedTuple):

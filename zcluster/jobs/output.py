@@ -55,7 +55,7 @@ class Recorder:
         vars(stream)["write"] = partial(self._write, stream.write)
 
     def tap_replacements(self) -> None:
-        """Tap the streams that the user's code has opened anew on the standard descriptors, as for another encoding."""
+        """Tap `sys.stdout` and `sys.stderr` if the user's code has reopened them, for example in another encoding."""
         for stream in (sys.stdout, sys.stderr):
             if type(stream) is io.TextIOWrapper and "write" not in vars(stream):
                 with suppress(OSError, ValueError):  # it is closed, or has no descriptor

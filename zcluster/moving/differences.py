@@ -1,4 +1,4 @@
-"""What a move changes, and the sentences that tell the user of it. Pure."""
+"""The differences between a backup and its copy in etcd and NATS, and the messages about them. Pure."""
 
 from __future__ import annotations
 

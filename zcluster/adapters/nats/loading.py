@@ -12,7 +12,7 @@ from zcluster.errors import Conflict, LimitReached, TooLarge, Unknown
 from zcluster.streams.records import Record
 
 FRAMING_BYTES: Final = 34
-"""What JetStream's files add to the subject, headers and data of a message."""
+"""The overhead of a message in JetStream's files, beyond its subject, headers and data."""
 HEADERS_BYTES_MAX: Final = 65_535
 SAMPLE_ID: Final = "0" * 32
 
