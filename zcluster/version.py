@@ -1,11 +1,12 @@
-"""The version, which grows with each commit: `0.1.20261226.152716+g824d0975` is a commit's time in UTC, and its hash.
+"""The version: the release's number, then the commit's time in UTC and its hash (`0.6.0+20261228.152716.g824d0975`).
 
-A count of commits would not do, because a shallow clone has only the last one. The first of these sources decides:
+The number stands in this file, so that a clone without tags has it. The time gives a later commit a higher version; a
+count of commits would not, because a shallow clone has only the last one. The first of these sources names the commit:
 
     a wheel or an sdist    the build has written `_BUILT` (versioningit; see pyproject.toml)
     a `git archive`        git has written `_ARCHIVED` (see .gitattributes)
     a clone                git is asked, so `git pull` needs no new installation. Uncommitted changes do not count
-    any other copy         `UNKNOWN`
+    any other copy         the version is the release's number alone
 
 The build imports this module, so it may import only the standard library.
 """
@@ -16,8 +17,9 @@ import os
 import time
 from contextlib import suppress
 
-_SERIES = "0.1"
-UNKNOWN = f"{_SERIES}.0"
+RELEASE = "0.6.0"
+UNKNOWN = "0.1.0"
+"""Stands for the version of a process that reports none. The releases up to 0.3.0 all printed this one."""
 _BUILT = ""
 _ARCHIVED = "$Format:%ct %H$"
 
@@ -28,23 +30,23 @@ def read() -> str:
         return _BUILT
     commit = _ask_git() if _ARCHIVED.startswith("$") else _ARCHIVED
     if not commit:
-        return UNKNOWN
+        return RELEASE
     seconds, commit_hash = commit.split()
     day, time_of_day = time.strftime("%Y%m%d %H%M%S", time.gmtime(int(seconds))).split()
-    return f"{_SERIES}.{day}.{int(time_of_day)}+g{commit_hash[:8]}"
+    return f"{RELEASE}+{day}.{int(time_of_day)}.g{commit_hash[:8]}"
 
 
 def is_older(one: str, other: str) -> bool:
-    """Whether one version is of an earlier time than another.
+    """Whether one version is of an earlier release than another, or of an earlier commit of the same release.
 
-    >>> is_older("0.1.20261226.95959+gffffffff", "0.1.20261226.100000+g00000000")
+    >>> is_older("0.6.0+20261229.95959.gffffffff", "0.6.0+20261229.100000.g00000000")
     True
     """
     return _numbers(one) < _numbers(other)
 
 
 def _numbers(version: str) -> list[int]:
-    return [int(part) for part in version.partition("+")[0].split(".") if part.isdecimal()]
+    return [int(part) for part in version.replace("+", ".").split(".") if part.isdecimal()]
 
 
 def _ask_git() -> str:

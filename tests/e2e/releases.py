@@ -8,16 +8,15 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
+import zipfile
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 import zcluster
-from zcluster.tasks.protocol import PROTOCOL
 
 PACKAGE = Path(zcluster.__file__).parent
-PREVIOUS_VERSION = "0.0.1"
 SHOP = """
 import multiprocessing
 import threading
@@ -70,6 +69,22 @@ sys.addaudithook(note_unpickled)
 """
 
 
+class Release(NamedTuple):
+    number: str
+    commit: str
+    printed_version: str
+
+
+def listed_releases() -> list[Release]:
+    """Return the rows of the manual's table of releases, the newest first."""
+    releases = []
+    for line in (PACKAGE.parent / "docs" / "install.md").read_text().splitlines():
+        if re.match(r"\| \d+\.\d+\.\d+ \|", line):
+            cells = [cell.strip(" `") for cell in line.split("|")]
+            releases.append(Release(*cells[1:4]))
+    return releases
+
+
 class Installation:
     """A directory on PYTHONPATH that holds zcluster. Commands run in its parent, beside `shop.py`."""
 
@@ -86,23 +101,26 @@ class Installation:
         """Return the classes and functions of zcluster that the processes have received in pickles."""
         return set(self._unpickled.read_text().split())
 
+    def forget_unpickled_names(self) -> None:
+        self._unpickled.write_text("")
+
     def install_current(self) -> None:
         shutil.rmtree(self.package, ignore_errors=True)
         shutil.copytree(PACKAGE, self.package)  # with the bytecode, which stays valid
-        self._substitute("version.py", r'_BUILT = ".*"', f'_BUILT = "{zcluster.__version__}"')
+        file = self.package / "version.py"
+        file.write_text(file.read_text().replace('_BUILT = ""', f'_BUILT = "{zcluster.__version__}"'))
 
-    def install_previous(self) -> None:
-        """Install this code with an earlier version and task protocol."""
-        self.install_current()
-        self._substitute("version.py", r'_BUILT = ".*"', f'_BUILT = "{PREVIOUS_VERSION}"')
-        self._substitute("tasks/protocol.py", r"PROTOCOL: Final = \d+", f"PROTOCOL: Final = {PROTOCOL - 1}")
-
-    def install_commit(self, commit: str) -> None:
-        command = ["git", "-C", str(PACKAGE.parent), "archive", commit, "zcluster"]
-        if not shutil.which("git") or (done := subprocess.run(command, capture_output=True, check=False)).returncode:
-            pytest.skip(f"needs a clone with the commit {commit}")
-        with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-            archive.extractall(self._directory, filter="data")
+    def install_release(self, release: Release) -> None:
+        """Install the code of an earlier release from the repository's history."""
+        command = ["git", f"--git-dir={PACKAGE.parent}/.git", "archive", "--format=zip", release.commit, "zcluster"]
+        if not shutil.which("git"):
+            pytest.skip("needs git")
+        done = subprocess.run(command, capture_output=True, check=False)
+        if done.returncode:
+            pytest.skip(f"needs a clone with the commit {release.commit}: git fetch --unshallow")
+        shutil.rmtree(self.package, ignore_errors=True)
+        with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
+            archive.extractall(self._directory)
 
     def install_unusable(self) -> None:
         """Replace each module, as pip does, with one that fails when it is imported."""
@@ -127,9 +145,3 @@ class Installation:
 
     def command(self, *arguments: str) -> str:
         return self.python("-m", "zcluster", *arguments)
-
-    def _substitute(self, name: str, pattern: str, replacement: str) -> None:
-        file = self.package / name
-        text, count = re.subn(f"(?m)^{pattern}", replacement, file.read_text())
-        assert count == 1
-        file.write_text(text)

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 import zcluster
-from tests.e2e.releases import PREVIOUS_VERSION, Installation
+from tests.e2e.releases import Installation, Release, listed_releases
 from tests.polling import until
 from tests.protocols import recording
 from tests.protocols.inventory import PROTOCOLS
@@ -22,11 +22,14 @@ from zcluster.admin import lifecycle
 from zcluster.api import Client
 from zcluster.system import process as system
 from zcluster.tasks.protocol import PYTHON
+from zcluster.version import UNKNOWN
 
 pytestmark = pytest.mark.slow
 
 WAIT_S = 120
-RELEASED = "541feb8f"
+PREVIOUS = listed_releases()[1]
+EARLIER = [release for release in listed_releases()[1:] if release.printed_version != UNKNOWN]
+"""The releases from 0.4.0 on, which can deploy the whole application."""
 REFUSED = """
 import collections, zcluster
 client = zcluster.connect()
@@ -59,33 +62,31 @@ def check_shop(client: Client, number: int, version: str) -> None:
     until(lambda: client.kv.get("clicks") == str(number).encode(), WAIT_S)
 
 
-def test_a_cluster_keeps_its_release_through_an_installation_and_crashes_until_the_restart(
-    tmp_path: Path, private_home: Path
-) -> None:
+def test_the_previous_release_is_upgraded_in_place_while_it_runs(tmp_path: Path, private_home: Path) -> None:
     installation = Installation(tmp_path / "env")
-    installation.install_previous()
+    installation.install_release(PREVIOUS)
     with start_shop(installation) as client:
-        installation.install_unusable()
-        check_shop(client, 1, PREVIOUS_VERSION)
-        assert client.jobs.enqueue("shop:spawn").result(WAIT_S) == 0
-        for pid, marks in system.find_processes(private_home / "default"):
-            if marks.get("ZCLUSTER_PROCESS") != "supervisor":
-                system.kill_pid(pid)
-        check_shop(client, 2, PREVIOUS_VERSION)
-
         installation.install_current()
+        check_shop(client, 1, PREVIOUS.printed_version)
         assert installation.python("-c", REFUSED).split() == ["True", "True"]
         with pytest.raises(AssertionError, match="shop was not restarted"):
             installation.command("restart", "jobs")
-        assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS_VERSION
+        assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS.printed_version
         payment = client.jobs.enqueue("shop:pay")
         until(lambda: payment.info().progress, WAIT_S)
         installation.command("restart", "n1,router")  # as if the next command had been interrupted
         assert f"the job {payment.id} of shop:pay has rerun=False" in installation.last_stderr
         installation.command("restart")
+        installation.forget_unpickled_names()
+        installation.install_unusable()  # this release, too, must outlast the next installation, and crashes after it
+        check_shop(client, 2, zcluster.__version__)
+        assert client.jobs.enqueue("shop:spawn").result(WAIT_S) == 0
+        for pid, marks in system.find_processes(private_home / "default"):
+            if marks.get("ZCLUSTER_PROCESS") != "supervisor":
+                system.kill_pid(pid)
         check_shop(client, 3, zcluster.__version__)
 
-        installation.install_previous()
+        installation.install_release(PREVIOUS)
         outdated = json.loads(installation.command("status", "--json"))["outdated"]
         assert outdated["supervisor"] == zcluster.__version__
 
@@ -98,13 +99,13 @@ def current_name(name: str) -> str:
     return name.replace("zcluster.tasks.shipping.", "zcluster.shipping.")
 
 
-@pytest.mark.deep
-def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
+def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, release: Release) -> None:
     old = Installation(tmp_path / "old")
     new = Installation(tmp_path / "new")
-    old.install_commit(RELEASED)
+    old.install_release(release)
     with start_shop(old) as client:
-        check_shop(client, 1, old.command("--version").split()[1])
+        check_shop(client, 1, release.printed_version)
         new.install_current()
         assert new.python("-c", REFUSED).split() == ["True", "True"]
         new.command("restart")
@@ -113,12 +114,13 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path) -
         check_shop(client, 2, zcluster.__version__)
 
 
-@pytest.mark.deep
-def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path) -> None:
+@pytest.mark.deep(keep=[PREVIOUS.number])
+@pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
+def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path, release: Release) -> None:
     installation = Installation(tmp_path / "env")
-    installation.install_commit(RELEASED)
+    installation.install_release(release)
     with start_shop(installation) as client:
-        check_shop(client, 1, installation.command("--version").split()[1])
+        check_shop(client, 1, release.printed_version)
         waiting = client.jobs.enqueue("shop:order", 0)
         installation.command("down")
         installation.install_current()

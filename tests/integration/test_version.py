@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import subprocess
@@ -9,8 +10,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 import zcluster
+from tests.e2e.releases import listed_releases
 from zcluster import version
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
@@ -45,7 +48,7 @@ def clone(tmp_path: Path) -> Path:
 
 def test_a_commit_raises_the_version_of_a_clone(clone: Path) -> None:
     before = version_in(clone)
-    assert before == f"0.1.20300102.20405+g{git(clone, 'rev-parse', 'HEAD')[:8]}"
+    assert before == f"{version.RELEASE}+20300102.20405.g{git(clone, 'rev-parse', 'HEAD')[:8]}"
     git(clone, "commit", "-qm", "two", "--allow-empty", when="2030-01-02T10:00:00Z")
     after = version_in(clone)
     assert version.is_older("0.1.0", before)
@@ -70,7 +73,29 @@ def test_a_clone_of_another_user_has_its_version(clone: Path) -> None:
     assert version_in(clone, GIT_OBJECT_DIRECTORY="/of/a/hook") == expected
 
 
-def test_the_version_is_unknown_without_git_and_inside_another_repository(clone: Path) -> None:
-    assert version_in(clone, PATH="/nowhere") == "0.1.0"
+def test_the_version_is_the_release_alone_without_git_and_inside_another_repository(clone: Path) -> None:
+    assert version_in(clone, PATH="/nowhere") == version.RELEASE
     copy = shutil.copytree(clone, clone / "vendored", ignore=shutil.ignore_patterns(".git"))
-    assert version_in(copy) == "0.1.0"
+    assert version_in(copy) == version.RELEASE
+
+
+def test_zcluster_and_pip_order_the_versions_alike() -> None:
+    ascending = [
+        "0.1.0",
+        "0.1.20261226.212210+g541feb8f",
+        "0.1.20261227.135548+g28194d88",
+        "0.6.0",
+        "0.6.0+20261229.95959.gffffffff",
+        "0.6.0+20261229.100000.g00000000",
+        "0.6.0+20270301.0.g12345678",
+        "0.6.1+20270101.120000.g12345678",
+        "0.10.0",
+    ]
+    for older, newer in itertools.combinations(ascending, 2):
+        assert Version(older) < Version(newer)
+        assert version.is_older(older, newer)
+        assert not version.is_older(newer, older)
+
+
+def test_the_table_of_releases_begins_with_this_one() -> None:
+    assert listed_releases()[0].number == version.RELEASE
