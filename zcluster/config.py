@@ -17,7 +17,7 @@ renamed; a copy is another one. What `cluster.json` says of sockets and ports co
 its `place`, so a copy never reaches the original.
 
 Process names: replicas are nodes (`n1`), workers `n1.w1`, the task router `router`, job runners `jobs.1`, the
-HTTP gateway `gateway`, the supervisor `supervisor`.
+HTTP gateway `gateway`, the archiver `archiver`, the supervisor `supervisor`.
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     upload_bytes_max: int = 32 << 20  # a file or form that the gateway passes to a service
     receipts_bytes_max: int = 0  # the gateway's receipts in the store; 0: half of the room that other data leaves
     receipt_seconds: int = 86_400  # how long an Idempotency-Key is remembered
+    archive: str = ""  # an absolute path or s3://BUCKET/PREFIX that gets every write; empty: there is no archive
+    archive_keep_seconds: int = 7 * 86_400  # how far back the archive can be restored
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
     key_bytes_max: int = 4096
@@ -287,6 +289,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "gateway": (0, 65_535),
     "receipts_bytes_max": (0, 1 << 50),
     "receipt_seconds": (2, 28 * 86_400),
+    "archive_keep_seconds": (1, 36_500 * 86_400),
     "election_timeout_ms": (100, 60_000),
     "heartbeat_ms": (5, 6_000),
     "key_bytes_max": (16, 65_536),

@@ -57,6 +57,8 @@ class OtherSettings(TypedDict, total=False):
     preferred_leader: str
     gateway: int
     gateway_host: str
+    archive: str | os.PathLike[str]
+    archive_keep_seconds: int
     receipts_bytes_max: int
     receipt_seconds: int
     upload_bytes_max: int

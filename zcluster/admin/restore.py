@@ -137,13 +137,13 @@ def seed_from_backup(
 def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the backup's settings that this zcluster knows; a newer one may have written more.
 
-    The group is left out, because its name or number may stand for other users here. So is the gateway,
-    whose port belongs to the original.
+    The group is left out, because its name or number may stand for other users here. So are the gateway's
+    port and the archive, which belong to the original.
     """
     return {
         key: value
         for key, value in settings.items()
-        if key in Settings.__struct_fields__ and key not in ("group", "gateway")
+        if key in Settings.__struct_fields__ and key not in ("group", "gateway", "archive")
     }
 
 

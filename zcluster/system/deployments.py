@@ -26,6 +26,8 @@ JOBS: Final = "jobs"
 """The kind of a job runner's process, the selector for all of them, and the name of the log that they share."""
 GATEWAY: Final = "gateway"
 """The name and the kind of the HTTP gateway's process, which reports on its start as a job runner does."""
+ARCHIVER: Final = "archiver"
+"""The name and the kind of the process that copies the log to the archive."""
 FILE: Final = "deployments.json"
 RETIRE: Final = signal.SIGUSR1
 """Tells a job runner to take no more jobs, and to exit when its running jobs have ended."""

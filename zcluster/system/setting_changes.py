@@ -42,6 +42,8 @@ BY_RESTART: Final[Mapping[str, tuple[str, ...]]] = {
     "history_changes": ("replica",),
     "gateway": ("gateway",),
     "gateway_host": ("gateway",),
+    "archive": ("archiver",),
+    "archive_keep_seconds": ("archiver",),
     "balance": ("router",),
     "queue_max": ("router",),
     "attempts_max": ("router", "jobs"),
