@@ -118,14 +118,8 @@ def write_backup(
         InvalidInput: The path is a directory, its directory is missing, or permission is denied.
         StorageError: Stored data cannot be read or written.
     """
-    temporary = target.with_name(f".{target.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
-    lock = None
     try:
-        with suppress(OSError):  # a file system without locks; there `remove_leftovers` cannot lock either
-            lock = disk.lock(temporary.with_suffix(".lock"))
-        handle = disk.open(temporary, create=True)
-        try:
-            disk.truncate(handle, 0)
+        with new_file(disk, target, force=force, beside=target) as (temporary, handle):
             manifest = _describing(manifest, checkpoint, "0" * 2 * DIGEST_BYTES)
             base = len(_head(manifest))
             copier = _Copier(disk, handle, base, lambda done: progress(done, manifest.body_bytes))
@@ -140,18 +134,39 @@ def write_backup(
                 for _ in _gently(copy.chunks()):  # every checksum in it, read back from what was written
                     pass
             disk.pwritev(handle, [_head(manifest)], 0)
+    except (FileNotFoundError, NotADirectoryError, PermissionError, IsADirectoryError) as error:
+        raise InvalidInput(f"cannot write {target}: {error.strerror}; choose another place") from None
+    except OSError as error:
+        raise storage_error("write", target, error) from error
+    return manifest
+
+
+@contextmanager
+def new_file(disk: Disk, target: Path, *, force: bool, beside: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the path and the handle of a temporary file, which is synced and named `target` if the block succeeds.
+
+    Args:
+        beside: the path after which the temporary file is named; see `remove_leftovers`.
+
+    Raises:
+        Conflict: `target` exists, and `force` is not set.
+    """
+    temporary = beside.with_name(f".{beside.name}.{os.getpid()}-{os.urandom(4).hex()}.tmp")
+    lock = None
+    try:
+        with suppress(OSError):  # a file system without locks; there `remove_leftovers` cannot lock either
+            lock = disk.lock(temporary.with_suffix(".lock"))
+        handle = disk.open(temporary, create=True)
+        try:
+            disk.truncate(handle, 0)
+            yield temporary, handle
             disk.fdatasync(handle)
         finally:
             disk.close(handle)
         _publish(disk, temporary, target, force=force)
         disk.fsync_directory(target.parent)
-    except (FileNotFoundError, NotADirectoryError, PermissionError, IsADirectoryError) as error:
-        raise InvalidInput(f"cannot write {target}: {error.strerror}; choose another place") from None
-    except OSError as error:
-        raise storage_error("write", target, error) from error
     finally:
         _discard(disk, temporary, lock)
-    return manifest
 
 
 def stream_backup(

@@ -1,0 +1,93 @@
+"""An archive's target in a directory.
+
+The directory itself is never created here: if it is gone, its disk may be unmounted, and a new one would lie on the
+wrong disk. An object is written under a temporary name, synced, and then named, in the same way as a backup file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from zcluster.errors import Conflict, StorageError
+from zcluster.storage.backup_file import new_file, remove_leftovers
+from zcluster.storage.disk import PosixDisk
+
+PIECE_BYTES: Final = 1 << 20
+_INCOMING: Final = "incoming"
+"""Temporary files are named after this, and lie in the root. So one short listing finds those of killed writers."""
+
+
+class DirectoryTarget:
+    """See `Target`."""
+
+    def __init__(self, root: Path) -> None:
+        self.address = str(root)
+        self._root = root
+        self._disk = PosixDisk()
+
+    def create(self, name: str, content: bytes | Path) -> bool:
+        try:
+            self._write(name, _pieces(content) if isinstance(content, Path) else [content], force=False)
+        except Conflict:
+            with self._translating("write", name):  # its writer may have been killed before this step
+                self._disk.fsync_directory((self._root / name).parent)
+            return False
+        return True
+
+    def replace(self, name: str, content: bytes) -> None:
+        self._write(name, [content], force=True)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        with self._translating("read", name), suppress(FileNotFoundError, NotADirectoryError):
+            yield from _pieces(self._root / name)
+            return
+        raise FileNotFoundError(name)
+
+    def children(self, folder: str = "") -> list[str]:
+        with self._translating("list", folder), suppress(FileNotFoundError, NotADirectoryError):
+            return [name for name in self._disk.listdir(self._root / folder) if not name.startswith(".")]
+        return []
+
+    def delete(self, name: str) -> None:
+        with self._translating("delete", name), suppress(FileNotFoundError):
+            self._disk.unlink(self._root / name)
+
+    def _write(self, name: str, pieces: Iterable[bytes], *, force: bool) -> None:
+        disk, incoming = self._disk, self._root / _INCOMING
+        with self._translating("write", name):
+            self._make_folders(name)
+            remove_leftovers(disk, incoming)
+            with new_file(disk, self._root / name, force=force, beside=incoming) as (_, handle):
+                offset = 0
+                for piece in pieces:
+                    if offset:  # a cluster on the same disk must not wait for the sync of a whole base
+                        disk.fdatasync(handle)
+                    disk.pwritev(handle, [piece], offset)
+                    offset += len(piece)
+
+    def _make_folders(self, name: str) -> None:
+        folder = self._root
+        for part in name.split("/")[:-1]:
+            folder /= part
+            with suppress(FileExistsError):
+                folder.mkdir(mode=0o700)
+                self._disk.fsync_directory(folder.parent)
+
+    @contextmanager
+    def _translating(self, action: str, name: str) -> Iterator[None]:
+        """Require the root, and turn an OSError in the block into a StorageError that names `action`."""
+        try:
+            if not self._root.is_dir():
+                raise StorageError(f"there is no directory {self._root}; check the path, and that its disk is mounted")
+            yield
+        except OSError as error:
+            raise StorageError(f"cannot {action} {self._root / name}: {error.strerror or error}") from error
+
+
+def _pieces(path: Path) -> Iterator[bytes]:
+    with open(path, "rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            yield piece
