@@ -51,6 +51,7 @@ nav: # in the order of docs/README.md
       - docs/benchmarking.md
   - Reference:
       - docs/reference.md
+      - docs/json.md
       - docs/status.md
       - docs/events.md
       - docs/performance.md

@@ -1,4 +1,4 @@
-"""docs/reference.md as data: its tables, and the JSON fields that they document."""
+"""Parse the tables of docs/reference.md and the fields of docs/json.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-PAGE: Final = (Path(__file__).parents[1] / "docs" / "reference.md").read_text()
+DOCS: Final = Path(__file__).parents[1] / "docs"
+PAGE: Final = (DOCS / "reference.md").read_text()
+JSON_PAGE: Final = (DOCS / "json.md").read_text()
 
 BOLD: Final = re.compile(r"\*\*`?(.+?)`?\*\*")
 
@@ -42,7 +44,7 @@ class Fields:
     def __init__(self) -> None:
         self.seen: set[str] = set()
         self.known: dict[str, dict[str, str]] = {}
-        first, *others = section("JSON output").split("\n### ")
+        first, *others = JSON_PAGE.split("\n## ")
         owner = ""
         for commands, fields, meaning in rows(first):
             owner = code(commands)[0] if commands else owner

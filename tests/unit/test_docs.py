@@ -35,7 +35,7 @@ CLIENT_ATTRIBUTES = (
     "client.iterate",
 )
 """These belong to a `Client` object, not to the package `client`."""
-OTHER_DOTTED_NAMES = ("reference.md", "hadoop-streaming.md")
+OTHER_DOTTED_NAMES = ("json.md", "hadoop-streaming.md")
 """The dotted names on these pages are JSON fields, and Hadoop's properties."""
 
 
