@@ -21,6 +21,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.types import Entry, Index
+
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
@@ -58,6 +60,7 @@ FETCH: Final = 13  # body and RESULT: `streams.operations.Fetch` and `Fetched`; 
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
 CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it or polls; RESULT `node.files.checks.Check`
+ENTRIES: Final = 22  # body and RESULT: `EntriesRequest` and `Entries`; older nodes refuse it
 
 METRICS: Final = b"metrics"
 """The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""
@@ -178,6 +181,23 @@ class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 decode_frame = msgspec.msgpack.Decoder(Frame).decode
+
+
+class EntriesRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for about `bytes_max` of committed entries. With `hold_from`, the log is kept from there on for a while."""
+
+    first: Index
+    bytes_max: int
+    hold_from: Index = 0
+
+
+class Entries(msgspec.Struct, frozen=True, array_like=True):
+    """The entries, or None if they are gone. `last_index` counts uncommitted ones too. `version` is the cluster's."""
+
+    entries: list[Entry] | None
+    applied_index: Index
+    last_index: Index
+    version: int
 
 
 GROUP_FRAMES: Final = 0

@@ -15,6 +15,7 @@
       disk_thread       runs disk jobs beside it
       connections       all its sockets
       snapshot_transfer moves a checkpoint to a replica that is too far behind
+      log_export        gives committed entries to an archive
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
       meter             counters for metrics

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from zcluster.base.types import Entry, Index
+from zcluster.base.types import NEVER, Entry, Index
 from zcluster.errors import Corrupt
 from zcluster.storage import record
 from zcluster.storage.disk import Disk, storage_error
@@ -47,6 +47,16 @@ class LogReader:
         if len(by_index) < stop - first:
             raise Corrupt(self._directory, 0, f"the log does not hold all of the entries {first} to {stop - 1}")
         return [by_index[index] for index in range(first, stop)]
+
+    def stop_after(self, first: Index, size_bytes: int) -> Index:
+        """Return the index that follows about `size_bytes` of log from `first` on, or NEVER if there is less."""
+        for segment in tuple(self._segments):
+            for span in tuple(segment.spans):
+                if span.last >= first:
+                    size_bytes -= span.end - span.start
+                    if size_bytes <= 0:
+                        return span.last + 1
+        return NEVER
 
     def _entries_between(self, segment: LiveSegment, start: int, end: int) -> Iterator[Entry]:
         try:

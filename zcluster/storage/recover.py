@@ -117,6 +117,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
     damage: what was found broken, for the operator. repair: entries may be missing because of it, or because of earlier
         damage that is not repaired yet.
     chosen: what `entries` hold up to here never changes (Paxos).
+    final_from: from here up to the checkpoint, the log's files hold the entries that were committed.
     wiped: the hard state is lost: refuse to start. The log is not usable then.
     state_confirmed: the sync watermark confirms that the hard state is the newest one.
     fresh: nothing was ever written: the first start after the creation.
@@ -129,6 +130,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_path: Path | None = None
     checkpoint_size: int = 0
     chosen: Index = 0
+    final_from: Index = 1
     clean_stop: bool = False
     stopped_at: Nanoseconds = 0
     same_boot: bool = False
@@ -572,6 +574,21 @@ class Replay:
         entry = self.entries.get(index)
         return entry is not None and entry.epoch != epoch and self.installed != (index, epoch)
 
+    def final_from(self, checkpoint: SnapshotMeta, engine: str) -> Index:
+        """Return the start of the unbroken run of committed entries that ends at a checkpoint.
+
+        In Raft the checkpoint's entry proves those before it. In Paxos a value of another ballot may have lost, unless
+        this replica saw its slot chosen.
+        """
+        received = self.installed[0] if self.installed else 0
+        index = checkpoint.index
+        while (entry := self.entries.get(index)) is not None:
+            is_proved = received < index <= self.chosen if engine == PAXOS else index < checkpoint.index
+            if entry.epoch != checkpoint.epoch and not is_proved:
+                break
+            index -= 1
+        return index + 1
+
     def above(self, index: Index) -> list[Entry]:
         """Return the entries after a checkpoint at `index` (0: none), and the unbroken run that leads up to it."""
         first = index + 1
@@ -743,6 +760,7 @@ class _Recovery:
             checkpoint_path=checkpoint.path if checkpoint else None,
             checkpoint_size=checkpoint.size if checkpoint else 0,
             chosen=replay.chosen,
+            final_from=replay.final_from(checkpoint.meta, self._engine) if checkpoint else 1,
             clean_stop=replay.clean,
             stopped_at=replay.stopped_at if replay.clean else 0,
             same_boot=same_boot,

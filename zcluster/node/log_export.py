@@ -1,0 +1,100 @@
+"""Answers `wire.ENTRIES`: committed entries of the log, for an archive. Any replica answers, from what it has applied.
+
+Recent entries come from memory, and older ones from the log's files, in a disk thread. A reader may ask the replica to
+keep the files that it has not read yet. This hold is bounded in bytes and in time, and ends when the disk runs low.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zcluster.base import wire
+from zcluster.base.types import NEVER, SECOND, Entry, Index, Nanoseconds
+from zcluster.consensus.core import Core
+from zcluster.errors import StorageError
+from zcluster.node.disk_thread import DiskThread
+from zcluster.node.replica import Replica
+from zcluster.node.requests import Waiter
+from zcluster.storage.recover import Store
+
+ANSWER_BYTES_MAX: Final = 4 << 20
+HOLD_BYTES_MAX: Final = 256 << 20
+HOLD_MAX: Final[Nanoseconds] = 60 * SECOND
+READS_MAX: Final = 8
+
+_decode_request = msgspec.msgpack.Decoder(wire.EntriesRequest).decode
+
+
+class LogExport:
+    """The readers' side of one replica's log. `send` takes a client, a head and a body."""
+
+    def __init__(
+        self, replica: Replica, store: Store, thread: DiskThread, send: Callable[[bytes, bytes, bytes], object]
+    ) -> None:
+        assert isinstance(replica.core, Core)
+        self._replica = replica
+        self._core = replica.core
+        self._reader = store.log_reader
+        self._thread = thread
+        self._send = send
+        self._final_from = store.recovered.final_from
+        self._held_from: Index = NEVER
+        self._held_until: Nanoseconds = 0
+        self._reads = 0
+
+    def checkpoint_received(self) -> None:
+        """Stop trusting the files behind a received checkpoint, since they may hold entries that never committed."""
+        self._final_from = self._core.log.first_index
+
+    def keeps_from(self, now: Nanoseconds) -> Index:
+        """Return the first index that the log's files must keep for a reader."""
+        if now >= self._held_until or self._replica.disk_is_low:
+            return NEVER
+        is_too_long = self._reader.stop_after(self._held_from, HOLD_BYTES_MAX) < NEVER
+        return NEVER if is_too_long else self._held_from
+
+    def take(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
+        """Answer a request, at once or after reading the files."""
+        try:
+            request = _decode_request(body)
+        except wire.DecodeError as error:
+            self._reply(waiter, wire.FAILED, [wire.E_BAD_REQUEST, f"not a request for entries: {error}"])
+            return
+        if request.hold_from:
+            self._held_from = request.hold_from
+            self._held_until = now + HOLD_MAX
+        first, stop = request.first, self._replica.applied_index + 1
+        bytes_max = min(request.bytes_max, ANSWER_BYTES_MAX)
+        if first >= stop or bytes_max <= 0:
+            self._answer(waiter, [])
+        elif first > self._core.log.stored_index:
+            self._answer(waiter, self._core.log.slice(first, stop, bytes_max))
+        elif first < self._final_from:
+            self._answer(waiter, None)
+        else:
+            self._read_files(waiter, first, min(stop, self._reader.stop_after(first, bytes_max)))
+
+    def _read_files(self, waiter: Waiter, first: Index, stop: Index) -> None:
+        stop = min(stop, self._core.log.stored_index + 1, self._core.unstable.first_in_flight())
+        if stop <= first or self._reads >= READS_MAX:
+            self._reply(waiter, wire.BUSY, ["the log's files are busy"])
+            return
+        self._reads += 1
+        self._thread.submit(partial(self._reader.read, first, stop), partial(self._files_read, waiter))
+
+    def _files_read(self, waiter: Waiter, result: list[Entry] | StorageError) -> None:
+        self._reads -= 1
+        self._answer(waiter, None if isinstance(result, StorageError) else result)
+
+    def _answer(self, waiter: Waiter, entries: list[Entry] | None) -> None:
+        replica = self._replica
+        answer = wire.Entries(entries, replica.applied_index, self._core.log.last_index, replica.version)
+        self._reply(waiter, wire.RESULT, answer)
+
+    def _reply(self, waiter: Waiter, kind: int, content: object) -> None:
+        client, request = waiter
+        self._send(client, wire.pack_head(kind, request), wire.encode(content))
