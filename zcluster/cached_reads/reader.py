@@ -120,7 +120,12 @@ class TableReader:
         return partial(table.copies.keep, op, copy)
 
     def _open(self, cluster_id: str) -> _OpenTable:
-        """Drop all copies, and open the file that has the table's name. Raises: OSError, ValueError."""
+        """Drop all copies, and open the file that has the table's name.
+
+        Raises:
+            OSError: The file cannot be opened or mapped.
+            ValueError: The file holds no usable table.
+        """
         self._table = None
         table = self._table = _OpenTable(self._cluster, cluster_id)
         if self._closed:  # checked last, because another thread may close the client meanwhile

@@ -220,7 +220,7 @@ class SocketSet:
 
         Raises:
             LimitReached: The process has run out of descriptors, threads or ZeroMQ sockets.
-            zmq.ZMQError: A ZeroMQ call failed.
+            zmq.ZMQError: ZeroMQ cannot create the socket, or refuses the endpoint.
         """
         self.remove(key)
         socket = self._sockets[key] = connect_dealer(endpoint, **self._options)
@@ -569,7 +569,7 @@ class Channel:
 
         Raises:
             Closed: The channel is closed, or belongs to the parent of this forked process.
-            zmq.ZMQError: A ZeroMQ call failed.
+            zmq.ZMQError: ZeroMQ cannot create the socket, or refuses the endpoint.
         """
         self._check()
         with self.lock:

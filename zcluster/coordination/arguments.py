@@ -19,7 +19,10 @@ class HasKV(Protocol):
 def check_client(client: Any, user: str, *, in_loop: bool = False, twin: str = "") -> None:
     """Check that `user`, a class or a call, got the kind of client that it needs. `twin` takes the other kind.
 
-    Raises: WrongType; Closed; NotSupported, if the client's adapter has no store.
+    Raises:
+        WrongType: It is not a client, or is the wrong one of `client` and `client.aio`.
+        Closed: The client has been closed.
+        NotSupported: The client's adapter has no store.
     """
     wanted = "`client.aio`" if in_loop else "a client from zcluster.connect()"
     if not hasattr(client, "kv"):
@@ -33,7 +36,12 @@ def check_client(client: Any, user: str, *, in_loop: bool = False, twin: str = "
 
 
 def checked_timeout(timeout: Any) -> float:
-    """Return a timeout in seconds, infinite for None or from 1e9 on. Raises: WrongType, InvalidInput."""
+    """Return a timeout in seconds, infinite for None or from 1e9 on.
+
+    Raises:
+        WrongType: The timeout is neither a number nor None.
+        InvalidInput: It is negative or NaN.
+    """
     if timeout is None:
         return math.inf
     if isinstance(timeout, bool):
@@ -48,7 +56,7 @@ def checked_timeout(timeout: Any) -> float:
 
 
 def check_blocking(blocking: Any, timeout: Any) -> None:
-    """Check that `blocking` is a truth value, and that False has no timeout. Raises: WrongType, InvalidInput."""
+    """Check that `blocking` is a truth value, and that False has no timeout."""
     if not isinstance(blocking, int) or blocking not in (0, 1):
         raise WrongType(f"blocking must be True or False, not {blocking!r}")
     if not blocking and timeout is not None:
@@ -56,7 +64,7 @@ def check_blocking(blocking: Any, timeout: Any) -> None:
 
 
 def check_callback(callback: Any) -> None:
-    """Check that `callback` is callable and not a coroutine function. Raises: WrongType."""
+    """Check that `callback` is callable and not a coroutine function."""
     if not callable(callback):
         raise WrongType(f"on_lost needs a function without arguments, not {type(callback).__name__}")
     if inspect.iscoroutinefunction(callback):

@@ -87,7 +87,7 @@ class BaseLock(Holder):
             The fencing token, a number above 0. With `blocking=False`, None if the lock is taken.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The turn has not come within `timeout` seconds.
             Conflict: If this thread is already a holder.
         """
         return self._take(holder_name(self._who), timeout, blocking)
@@ -232,7 +232,7 @@ class Election(Holder):
             The fencing token; see Lock.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: This thread has not become the leader within `timeout` seconds.
             Conflict: If this thread is already the leader.
         """
         token = self._take(text(value, "a candidate's value"), timeout, blocking=True)

@@ -222,7 +222,11 @@ def check_closable(descriptors: Iterable[int]) -> None:
 
 
 def check_context() -> None:
-    """Check that the descriptors and threads for a new ZeroMQ context are available. Raises: LimitReached."""
+    """Check that the descriptors and threads for a new ZeroMQ context are available.
+
+    Raises:
+        LimitReached: The process has too few of either left.
+    """
     check_descriptors(CONTEXT_DESCRIPTORS)
     gate = threading.Event()
     started: list[threading.Thread] = []

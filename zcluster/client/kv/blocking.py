@@ -93,7 +93,9 @@ class KV(metaclass=HidesInternals):
         Args:
             ttl: Delete the key after this many seconds (0.1 to 30 days), unless it is put again.
             lease: Delete the key when this lease ends; see `lease`.
-        Raises: LeaseExpired, if the lease has ended.
+
+        Raises:
+            LeaseExpired: The lease has ended.
         """
         if ttl is None and lease is None:
             op, size_bytes = self._builder.put(key, value)
@@ -152,7 +154,9 @@ class KV(metaclass=HidesInternals):
         Args:
             by: May be negative.
             ttl: Seconds until the key expires, if it is new or has no expiry yet. A running ttl is left alone.
-        Raises: InvalidInput, if the value is not an integer.
+
+        Raises:
+            InvalidInput: The value is not an integer.
         """
         return int(self.backend.write(*self._builder.increment(key, by, ttl), timeout))
 
@@ -169,7 +173,8 @@ class KV(metaclass=HidesInternals):
 
         The key keeps its value and its revision.
 
-        Raises: InvalidInput, if the key belongs to a lease, or has no ttl and none is given.
+        Raises:
+            InvalidInput: The key belongs to a lease, or has no ttl and none is given.
         """
         return bool(self._run(*self._builder.renew(key, ttl), timeout))
 
@@ -219,7 +224,8 @@ class KV(metaclass=HidesInternals):
         Keys that are put with the lease live as long as this program holds it, and at most `ttl` seconds (0.1 to 30
         days) longer.
 
-        Raises: LimitReached, if the cluster already has `leases_max` leases.
+        Raises:
+            LimitReached: The cluster already has `leases_max` leases.
         """
         return self.backend.new_lease(ttl).grant(timeout)
 
@@ -258,7 +264,9 @@ class KV(metaclass=HidesInternals):
         Args:
             operation: A row that the service has declared with `zcluster.base.operations.declare`.
             arguments: Values that MessagePack can encode.
-        Raises: The typed error for the service's `[code, text]` result; otherwise as `put` and `get`.
+
+        Raises:
+            Error: The service's result is a `[code, text]`, or the call has failed as a `put` or `get` can.
         """
         return self._run(*build_call(operation, arguments), timeout, consistency)
 

@@ -31,7 +31,7 @@ END_TIMEOUT_S = 10.0
 
 
 def ttl_ms(ttl: float) -> int:
-    """Check a ttl in seconds, and convert it to milliseconds, rounding up. Raises: InvalidInput."""
+    """Check a ttl in seconds, and convert it to milliseconds, rounding up."""
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not TTL_MS_MIN <= ttl * 1000 <= TTL_MS_MAX:
         raise InvalidInput(f"ttl: seconds, from {TTL_MS_MIN / 1000:g} to {TTL_MS_MAX // 1000} (30 days), not {ttl!r}")
     return math.ceil(ttl * 1000)
@@ -96,7 +96,8 @@ class HeldLease(metaclass=HidesInternals):
     def granted(self, asked_at: Nanoseconds) -> Self:
         """Start keeping the lease alive after its grant, which was requested at `asked_at`.
 
-        Raises: Timeout, if the lease has already expired.
+        Raises:
+            Timeout: The lease has already expired.
         """
         self.confirm(asked_at)
         if not self.alive:
@@ -130,7 +131,13 @@ class HeldLease(metaclass=HidesInternals):
 
 
 def live_lease_id(lease: object) -> int:
-    """Return the id of a lease that can still hold keys. Raises: WrongType, InvalidInput, LeaseExpired."""
+    """Return the id of a lease that can still hold keys.
+
+    Raises:
+        WrongType: `lease` is not a lease.
+        InvalidInput: It has not been granted yet.
+        LeaseExpired: It has ended.
+    """
     if not isinstance(lease, HeldLease):
         raise WrongType(f"lease must be a lease from client.lease(), not {type(lease).__name__}")
     if not lease.valid_until:

@@ -41,7 +41,7 @@ class Listing:
         """Check the arguments of a listing, and prepare its first page.
 
         Raises:
-            WrongType: An argument has the wrong type.
+            WrongType: `prefix` or `after` is not a str, or `limit` is not a whole number.
             InvalidInput: The limit or the consistency is invalid.
         """
         self._prefix, self._after, self._limit = checked_range(prefix, after, limit)

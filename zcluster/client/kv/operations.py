@@ -64,7 +64,13 @@ class OperationBuilder:
         return TooLarge(text + self._backend.how_to_raise(setting))
 
     def key(self, key: Any) -> str:
-        """Return `key` as a plain str. Raises: WrongType, InvalidInput, TooLarge."""
+        """Return `key` as a plain str.
+
+        Raises:
+            WrongType: The key is not a str.
+            InvalidInput: UTF-8 cannot encode it.
+            TooLarge: It exceeds `key_bytes_max`.
+        """
         if type(key) is str and len(key) <= self._short_key and key.isascii():
             return key
         plain = text(key, "a key")
@@ -77,7 +83,12 @@ class OperationBuilder:
         return plain
 
     def value(self, value: Any, what: str = "a value") -> bytes:
-        """Return `value` as plain bytes. Raises: WrongType, TooLarge."""
+        """Return `value` as plain bytes.
+
+        Raises:
+            WrongType: The value is not bytes.
+            TooLarge: It exceeds `value_bytes_max`.
+        """
         if type(value) is not bytes:
             if not isinstance(value, bytes):
                 raise WrongType(f"{what} must be bytes, not {type(value).__name__}")
@@ -181,7 +192,13 @@ class OperationBuilder:
 
 
 def build_call(operation: Operation, arguments: tuple[object, ...]) -> tuple[Op, int]:
-    """Build an operation of any service, and return it with its size. Raises: WrongType, InvalidInput, TooLarge."""
+    """Build an operation of any service, and return it with its size.
+
+    Raises:
+        WrongType: `operation` is not an `Operation`, or MessagePack cannot encode the arguments.
+        InvalidInput: The operation is not declared, or only the leader may propose it.
+        TooLarge: It would fill more than half a frame.
+    """
     if not isinstance(operation, Operation):
         raise WrongType(f"call() takes a zcluster.base.operations.Operation, not {type(operation).__name__}")
     if TABLE.get(operation.code) != operation:
@@ -208,14 +225,14 @@ def decode(op: Op, result: Any) -> Any:
 
 
 def checked_revision(revision: Any) -> int:
-    """Check a revision. Raises: InvalidInput."""
+    """Check a revision."""
     if type(revision) is not int or not 0 <= revision < 1 << 63:
         raise InvalidInput(f"a revision is a non-negative whole number, not {revision!r}")
     return revision
 
 
 def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | None, bool]:
-    """Check the arguments of a watch. Raises: WrongType, InvalidInput."""
+    """Check the arguments of a watch."""
     if type(previous) is not bool:
         raise WrongType(f"previous must be True or False, not {previous!r}")
     prefix = text(prefix, "a prefix")
@@ -225,7 +242,7 @@ def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | No
 
 
 def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
-    """Check the arguments of a listing. Raises: WrongType, InvalidInput."""
+    """Check the arguments of a listing."""
     if limit is not None:
         if isinstance(limit, bool) or not isinstance(limit, int):
             raise WrongType(f"limit must be a whole number or None, not {type(limit).__name__}")

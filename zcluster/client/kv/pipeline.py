@@ -43,7 +43,12 @@ class PipelineResult(Generic[T]):
         return self._value is not _PENDING
 
     def result(self) -> T:
-        """Return the operation's result. Raises: its error; InvalidInput, if it has not run yet."""
+        """Return the operation's result.
+
+        Raises:
+            InvalidInput: The operation has not run yet.
+            Error: The operation has failed with this error.
+        """
         if self._value is _PENDING:
             raise InvalidInput(
                 "not executed yet: call execute() or leave the `with` block; for a transaction, commit()"
@@ -132,7 +137,7 @@ class Operations(ABC, metaclass=HidesInternals):
         return self._add(build_call(operation, arguments))
 
     def check_place(self, place: str) -> None:
-        """Check that these operations go to the cluster of a backend with this `place`. Raises: InvalidInput."""
+        """Check that these operations go to the cluster of a backend with this `place`."""
         if place and self._builder.place and place != self._builder.place:
             raise InvalidInput("this transaction belongs to another cluster; begin one with the same client's kv")
 
@@ -147,7 +152,11 @@ class Operations(ABC, metaclass=HidesInternals):
 
     @abstractmethod
     def _check_room(self, size_bytes: int) -> None:
-        """Check that one more operation of this size fits. Raises: TooLarge."""
+        """Check that one more operation of this size fits.
+
+        Raises:
+            TooLarge: The operation does not fit.
+        """
 
 
 def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> list[Any]:
@@ -269,6 +278,7 @@ class Pipeline(_PipelineOperations[Lease]):
         Returns:
             One result for each operation, in order. An operation's error (TooLarge, Busy, ...) takes its result's
                 place.
+
         Raises:
             Unknown, NoQuorum, Timeout: The frame as a whole has failed.
         """

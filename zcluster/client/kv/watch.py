@@ -49,7 +49,7 @@ class Change(_ChangeFields):
 
 
 def wait_seconds(timeout: float | None) -> float | None:
-    """Check the timeout of a watch's `next`. Raises: InvalidInput."""
+    """Check the timeout of a watch's `next`."""
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
@@ -110,7 +110,11 @@ class Reader(ABC, metaclass=HidesInternals):
             self.receive(error)
 
     def _open(self, answer: Any) -> bool:
-        """Make an answer's changes readable. Return False if the watch has ended. Raises: the answer's error."""
+        """Make an answer's changes readable. Return False if the watch has ended.
+
+        Raises:
+            Exception: The answer is this error, which closes the watch.
+        """
         if answer is None or self.closed:
             return False
         if isinstance(answer, Exception):
@@ -172,8 +176,10 @@ class Watch(Reader):
     def next(self, timeout: float | None = None) -> Change:
         """Return the next change, waiting at most `timeout` seconds (None: no limit; 0: do not wait).
 
-        Raises: Timeout, which leaves the watch open and loses nothing; Closed, if the watch is closed; and the errors
-            of the iteration.
+        Raises:
+            Timeout: No change has come in time. The watch stays open and loses nothing.
+            Closed: The watch is closed.
+            Error: The watch has failed, as it can during iteration.
         """
         change = self._wait(wait_seconds(timeout))
         if change is None:
