@@ -110,8 +110,8 @@ class Machine(Protocol):
         """Replace the whole state with the output of `Snapshot.chunks`.
 
         Raises:
-            FormatTooNew: The data was written by a newer version of zcluster.
-            ValueError: Damaged.
+            FormatTooNew: A newer zcluster wrote the snapshot.
+            ValueError: A chunk is damaged or missing.
         """
 
     def state_hash(self) -> str:

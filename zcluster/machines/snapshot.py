@@ -229,8 +229,8 @@ def summarize(chunks: Iterable[bytes]) -> SnapshotSummary:
     """Read a whole snapshot, keep nothing of it.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
-        ValueError: Damaged.
+        FormatTooNew: A newer zcluster wrote the snapshot.
+        ValueError: A chunk is damaged or missing.
     """
     stream = _contents(chunks)
     first = next(stream, None)
@@ -241,8 +241,8 @@ def summary_of(first: bytes, last: bytes) -> SnapshotSummary:
     """Summarize a snapshot from the first and the last chunk alone.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
-        ValueError: Damaged.
+        FormatTooNew: A newer zcluster wrote the snapshot.
+        ValueError: One of the two chunks is damaged.
     """
     return _summary(_content(first)[1:], _content(last)[1:])
 

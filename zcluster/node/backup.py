@@ -169,7 +169,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
 
     Raises:
         StorageError: Nothing can be read.
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the replica's data.
     """
     recovered = store.recovered
     machine = machine or machine_for(spec.initial_settings)

@@ -116,7 +116,7 @@ def write_backup(
     Raises:
         Conflict: `target` exists, and `force` is not set.
         InvalidInput: The path is a directory, its directory is missing, or permission is denied.
-        StorageError: Stored data cannot be read or written.
+        StorageError: The file cannot be written, or reads back differently.
     """
     try:
         with new_file(disk, target, force=force, beside=target) as (temporary, handle):
@@ -372,7 +372,7 @@ class Backup:
         """Read the files behind the checkpoint.
 
         Raises:
-            DamagedBackup: The backup is truncated, modified, or not a backup.
+            DamagedBackup: One of them does not match its checksum.
         """
         path, done = self._checkpoint.path, self.manifest.size_bytes
         for file, start in self._starts.items():
@@ -399,9 +399,9 @@ def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: 
 
     Raises:
         DamagedBackup: The backup is truncated, modified, or not a backup.
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the backup.
         InvalidInput: There is no such file.
-        StorageError: Stored data cannot be read or written.
+        StorageError: The disk fails while the file is read.
     """
     try:
         handle = disk.open(path)

@@ -279,8 +279,8 @@ def read_checkpoint(disk: Disk, path: Path) -> Iterator[bytes]:
 
     Raises:
         Corrupt: Possibly after some chunks.
-        FormatTooNew: The data was written by a newer version of zcluster.
-        StorageError: Stored data cannot be read or written.
+        FormatTooNew: A newer zcluster wrote the checkpoint.
+        StorageError: The file cannot be opened or read.
     """
     with CheckpointReader(disk, path) as reader:
         yield from reader.chunks()
@@ -290,9 +290,9 @@ def verify(disk: Disk, path: Path, cluster_id: str | None = None) -> SnapshotMet
     """Read the whole file, return its meta.
 
     Raises:
-        Corrupt: The stored data is damaged.
-        FormatTooNew: The data was written by a newer version of zcluster.
-        StorageError: Stored data cannot be read or written.
+        Corrupt: The file is truncated, or does not match its checksums.
+        FormatTooNew: A newer zcluster wrote the checkpoint.
+        StorageError: The file cannot be opened or read.
         WrongCluster: If the file is not of `cluster_id` (None: any).
     """
     with CheckpointReader(disk, path) as reader:
@@ -326,7 +326,7 @@ class CheckpointWriter:
         """Append one chunk of up to 128 MiB. A reader gets it back as one chunk.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The file cannot be written.
         """
         assert len(chunk) <= CHUNK_BYTES_MAX
         self._crc = crc32(chunk, crc32(len(chunk).to_bytes(4, "little"), self._crc))
@@ -338,7 +338,7 @@ class CheckpointWriter:
         """Write the footer, sync the file, give it its final name durably, and return that path.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The file cannot be written, synced or renamed.
         """
         crc = crc32(FOOTER_COVERED.pack(b"F", self._chunks, self._bytes), self._crc)
         self._file.append([FOOTER.pack(b"F", self._chunks, self._bytes, crc)])
@@ -369,7 +369,7 @@ class CheckpointFile:
         """At most `size` bytes from `offset`; fewer only at the end.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The file cannot be read.
         """
         return self._reader.read(offset, size)
 
@@ -408,7 +408,7 @@ class CheckpointReceiver:
 
         Raises:
             Corrupt: The piece does not follow the previous one, or extends past `size`.
-            StorageError: Stored data cannot be read or written.
+            StorageError: The file cannot be written.
         """
         if offset != self._file.offset or offset + len(data) > self.size:
             raise Corrupt(self._file.path, offset, f"a piece of {len(data)} bytes came at {self._file.offset}")
@@ -419,7 +419,7 @@ class CheckpointReceiver:
         """Return the files that the checkpoint names, once its header has arrived.
 
         Raises:
-            StorageError: Stored data cannot be read or written.
+            StorageError: The header is damaged or cannot be read.
         """
         with CheckpointReader(self._disk, self._file.path) as reader:
             return reader.files
@@ -431,7 +431,7 @@ class CheckpointReceiver:
             Corrupt: The file is incomplete, damaged, or not the one that was announced.
             FormatTooNew: A newer version of zcluster wrote it.
             WrongCluster: It belongs to another cluster.
-            StorageError: A disk operation failed.
+            StorageError: The file cannot be read, synced or renamed.
         """
         try:
             if self._file.offset != self.size:

@@ -307,7 +307,7 @@ def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | 
     """None if the record is not whole, or another cluster's.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the record.
     """
     if len(data) != WATERMARK_BYTES or data[:8] != _WATERMARK_MAGIC:
         return None

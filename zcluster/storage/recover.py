@@ -497,7 +497,7 @@ class Replay:
 
         Raises:
             Corrupt: A frame's records do not fill it exactly, or a start mark is unreadable.
-            FormatTooNew: The data was written by a newer version of zcluster.
+            FormatTooNew: A newer zcluster wrote the segment.
             OSError: The segment's file cannot be read.
         """
         segment = kept.segment
@@ -915,7 +915,7 @@ def seed_store(
 
     Raises:
         Conflict: The directory is in use, or is not empty.
-        StorageError: Stored data cannot be read or written.
+        StorageError: The checkpoint or the log cannot be written.
     """
     assert meta.epoch >= 1 and meta.index >= 1
     store = open_store(disk, directory, identity=identity, boot_id="", create=True, segment_bytes=segment_bytes)

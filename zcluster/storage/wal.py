@@ -171,7 +171,7 @@ def decode_segment_header(path: Path, data: bytes, digest: bytes) -> SegmentHead
     """The header at the beginning of `data`; None if it is not one.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the segment.
         WrongCluster: Raised for a readable header of another cluster.
     """
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != SEGMENT_MAGIC:
@@ -204,7 +204,7 @@ def read_segment(disk: Disk, path: Path, segment_id: int, digest: bytes) -> Segm
     """Check one file from end to end; damage is a result, not an error.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the segment.
         WrongCluster: The segment's header names another cluster.
         OSError: The file cannot be opened or read.
     """
@@ -239,7 +239,7 @@ def read_watermark(disk: Disk, wal: Path, digest: bytes) -> SyncWatermark | None
     """Read the sync watermark. Return None if it is missing or damaged; recovery then relies on the log alone.
 
     Raises:
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the watermark.
         OSError: The watermark's file cannot be opened or read.
     """
     path = wal / WATERMARK

@@ -52,7 +52,7 @@ class LogWriter(Protocol):
         """Queue one batch; never blocks.
 
         Raises:
-            StorageError: Raised after a failure.
+            StorageError: An earlier write or sync has failed.
             Closed: Raised after `close`.
         """
 
@@ -208,7 +208,7 @@ class Writer:
         """Queue one batch for the next `pump`.
 
         Raises:
-            StorageError: Raised after a failure.
+            StorageError: An earlier write or sync has failed.
             Closed: Raised after `close`.
         """
         self._executor.check_open(self._closed)
@@ -344,7 +344,7 @@ class InlineWriter:
         """Queue one batch.
 
         Raises:
-            StorageError: Raised after a failure.
+            StorageError: An earlier write or sync has failed.
             Closed: Raised after `close`.
         """
         self._executor.check_open(self._closed)

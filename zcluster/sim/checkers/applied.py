@@ -150,7 +150,7 @@ class AppliedLog:
             version: The cluster version.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: The entry is out of order, differs from another replica's, or sets the log's time back.
         """
         fall_ms = self._log_time_ms.get(replica, 0) - time_ms
         if fall_ms > 0 and (version < SETBACKS_SINCE or fall_ms <= HELD_MS_MAX):
@@ -318,7 +318,7 @@ class FrameModel(ABC):
         """Execute a committed entry, and compare the answers of its first replica.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: An answer differs from the model's, or a frame ran twice or belongs to another cluster.
         """
         for data, result in zip(frames, results, strict=True):
             frame = wire.decode_frame(data)

@@ -31,7 +31,7 @@ def check_started(life: Life) -> None:
     """Check a process whose state is still that of its checkpoint.
 
     Raises:
-        Violation: A checked invariant does not hold.
+        Violation: A file that the checkpoint names is lost, although no fault has damaged it.
     """
     for path, file in _state_files(life).items():
         if path not in life.node.damaged_files and not _is_intact(life, path, file):

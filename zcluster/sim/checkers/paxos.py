@@ -281,7 +281,7 @@ class ChosenConfigurations(Configurations):
         """Check the proposals of a turn at its end, when all slots up to `highest` are known to be chosen.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: A proposal follows a change of members that is not chosen yet, or is itself an unsafe change.
         """
         new, self._new = self._new, []
         for replica, entry in new:
@@ -330,7 +330,7 @@ class ChosenConfigurations(Configurations):
         """Check a configuration that a client was told is in force.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: No quorum of the configuration has the change.
         """
         if not self.is_sealed(configuration):
             raise Violation("sealed when answered", f"{configuration} is acknowledged, no quorum of it has the change")

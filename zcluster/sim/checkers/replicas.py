@@ -471,11 +471,7 @@ class ReplicaModel:
         self.suspect_tail = False  # a power cut in a weak durability mode
 
     def step(self, replica: ReplicaId, core: Core) -> invariants.CoreSummary:
-        """Look at the core after a turn: each of its own invariants must hold.
-
-        Raises:
-            Violation: A checked invariant does not hold.
-        """
+        """Look at the core after a turn: each of its own invariants must hold."""
         before = self.before
         try:
             invariants.check_state(core, before.commit_index if before is not None else 0)
@@ -555,7 +551,7 @@ class Configurations:
             before: The configuration that is in force before the entry.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: The configuration may not follow `before`.
         """
         after = configuration_of(entry)
         key = (entry.index, entry.epoch)
@@ -573,7 +569,7 @@ class Configurations:
             commits: The terms in which an entry has been committed.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: One was appended before its predecessor, or any entry of its term, was committed.
         """
         fresh, self._fresh = self._fresh, []
         for replica, term, before, after in fresh:
@@ -590,11 +586,7 @@ class Configurations:
             self.committed = found
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Check a configuration that a client was told is in force. Raft needs no check; Paxos overrides this.
-
-        Raises:
-            Violation: A checked invariant does not hold.
-        """
+        """Check a configuration that a client was told is in force. Raft needs no check; Paxos overrides this."""
 
     def possible(self) -> list[Configuration]:
         last = self.committed.index

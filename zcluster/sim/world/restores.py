@@ -177,7 +177,7 @@ class Archive:
         """Keep a backup whose file exists, and so must be complete.
 
         Raises:
-            Violation: A checked invariant does not hold.
+            Violation: The backup lacks an acknowledged entry, holds an uncommitted one, or differs from the model.
         """
         generation, log = attempt.generation, attempt.generation.checkers.applied_log
         origin = self.open(path, generation)
@@ -205,11 +205,7 @@ class Archive:
 
 
 def check_contents(name: str, machine: ClusterMachine, model: KeyValueModel) -> None:
-    """Check the keys, values, revision and ttls against the model.
-
-    Raises:
-        Violation: A checked invariant does not hold.
-    """
+    """Check the keys, values, revision and ttls against the model."""
     found = dict(machine.kv.items())
     if found != model.values:
         differ = sorted(key for key in found.keys() | model.values if found.get(key) != model.values.get(key))
@@ -328,9 +324,6 @@ class Restores:
 
         Returns:
             The model, and the last index of the old log in it.
-
-        Raises:
-            Violation: A checked invariant does not hold.
         """
         log, held = generation.checkers.applied_log, {entry.index: entry for entry in found.entries}
         last = agreed = found.checkpoint.index if found.checkpoint else 0
