@@ -134,7 +134,6 @@ def load(
     Raises:
         InvalidInput: The module cannot be imported, its processes cannot start, or `workers` names a queue that it
             lacks.
-        WrongType: A value has the wrong type.
         Conflict: Two declarations have one name, the cluster has no workers for the jobs, or the router refuses the
             program.
         Timeout: The router does not answer.

@@ -175,7 +175,7 @@ def seed_cluster(
 
     Raises:
         Conflict: The directory is not empty.
-        InvalidInput: An argument is invalid.
+        InvalidInput: The name is malformed, or a setting is unknown or out of range.
         StorageError: The data cannot be written.
     """
     directory = directory.absolute()

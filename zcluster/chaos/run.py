@@ -137,7 +137,7 @@ def run_chaos(
     Raises:
         Degraded: The cluster is not healthy at the beginning.
         Conflict: Another run is under way.
-        InvalidInput: An argument is invalid.
+        InvalidInput: A kind of fault is unknown, or a number is out of range.
         Error: An operation on the cluster failed.
     """
     chaos = Chaos(

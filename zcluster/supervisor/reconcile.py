@@ -141,7 +141,7 @@ class Reconciler:
         """Save a new value of a setting in cluster.json, with the restarts that it needs. No process is restarted here.
 
         Raises:
-            InvalidInput: The value is invalid.
+            InvalidInput: The value is out of range, or contradicts another setting.
             Conflict: A running cluster cannot make this change.
             StorageError: cluster.json cannot be written.
         """

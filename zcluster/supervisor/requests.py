@@ -51,7 +51,7 @@ class Requests:
 
     Raises:
         Error: It cannot be bound.
-        InvalidInput: The input is invalid.
+        InvalidInput: The directory of the sockets belongs to another user.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:

@@ -21,7 +21,7 @@ def with_setting(spec: ClusterSpec, setting: str, value: Any, children: Iterable
     """Return the description with the new value, and with the restarts that are due.
 
     Raises:
-        InvalidInput: The value is invalid.
+        InvalidInput: The value is out of range, or contradicts another setting.
         Conflict: A running cluster cannot make this change.
     """
     if setting not in AT_ONCE and setting not in BY_RESTART:

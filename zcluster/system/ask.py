@@ -213,6 +213,7 @@ def ask(
             otherwise take healthy processes for silent ones.
         still: for slow requests: returns the processes that can still respond. It is polled, and the others are not
             waited for.
+
     Returns:
         The responses that came within `timeout_s`: name -> (kind, body).
     """
