@@ -129,7 +129,11 @@ def _own_path(scope: Scope) -> str:
 
 
 def _find_route(method: str, path: str) -> tuple[Route, dict[str, str]]:
-    """Return the route of a request, and the parameters of its path. Raises: Problem."""
+    """Return the route of a request, and the parameters of its path.
+
+    Raises:
+        Problem: No route has this path and method.
+    """
     allowed = []
     for pattern, route in _PATTERNS:
         match = pattern.match(path)

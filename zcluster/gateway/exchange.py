@@ -236,7 +236,11 @@ def _too_large(bytes_max: int) -> Problem:
 
 
 def read_headers(scope: Scope) -> dict[bytes, bytes]:
-    """Return a request's headers, with repeated ones joined as a list. Raises: Problem."""
+    """Return a request's headers, with repeated ones joined as a list.
+
+    Raises:
+        Problem: A header that may come only once is repeated.
+    """
     headers = dict(scope["headers"])
     if len(headers) == len(scope["headers"]):
         return headers
@@ -249,7 +253,11 @@ def read_headers(scope: Scope) -> dict[bytes, bytes]:
 
 
 def decode_name(text: str) -> str:
-    """Decode the percent escapes in a part of a path. Raises: Problem."""
+    """Decode the percent escapes in a part of a path.
+
+    Raises:
+        Problem: An escape is malformed, or the result is not UTF-8.
+    """
     if "%" not in text:
         return text
     if _STRAY_PERCENT.search(text):
@@ -261,7 +269,11 @@ def decode_name(text: str) -> str:
 
 
 def read_query(query_string: bytes, kind: type[T]) -> T:
-    """Return a request's query as an instance of `kind`. Raises: Problem."""
+    """Return a request's query as an instance of `kind`.
+
+    Raises:
+        Problem: The query is malformed, repeats a parameter, or does not fit `kind`.
+    """
     if not query_string:
         return kind()
     try:

@@ -46,7 +46,11 @@ class _Form:
 
 
 def read_form(content_type: str, body: bytes) -> dict[str, list[Part]]:
-    """Return the parts of a form by name: bytes for a file, and otherwise text. Raises: Problem."""
+    """Return the parts of a form by name: bytes for a file, and otherwise text.
+
+    Raises:
+        Problem: The form is malformed or incomplete.
+    """
     form = _Form()
     try:
         _, options = parse_options_header(content_type)

@@ -55,7 +55,11 @@ class Comparison(WithValue, kw_only=True):
     exists: bool | UnsetType = UNSET
 
     def condition(self) -> Condition:
-        """Raises: Problem."""
+        """Convert this comparison to a `Condition`.
+
+        Raises:
+            Problem: It does not have exactly one of `value`, `value_base64`, `revision` and `exists`.
+        """
         if [self.value, self.value_base64, self.revision, self.exists].count(UNSET) != 3:
             raise invalid("a comparison has exactly one of `value`, `value_base64`, `revision` and `exists`")
         if self.revision is not UNSET:

@@ -56,7 +56,11 @@ class ReceiptSlot:
         self._room_bytes = 0
 
     def answer_in(self, stored: bytes) -> Any:
-        """Return the answer of a stored receipt. Raises: Problem, if it is a refusal or is of another request."""
+        """Return the answer of a stored receipt.
+
+        Raises:
+            Problem: The receipt holds a refusal, or belongs to another request.
+        """
         receipt = decode(stored)
         if receipt.request != self._request:
             raise Problem(422, "Conflict", "this Idempotency-Key was used for another request; choose a new key")
@@ -221,7 +225,11 @@ class _CallersTransaction:
         return getattr(self._transaction, name)
 
     async def commit(self, timeout: float) -> TransactionResult:
-        """With a slot, return only if one of the recipe's own comparisons has failed. Raises: _Decided."""
+        """With a slot, return only if one of the recipe's own comparisons has failed.
+
+        Raises:
+            _Decided: The transaction has succeeded, or the slot already holds an answer.
+        """
         if self._slot is None:
             return await commit_for([self._caller], self._transaction, timeout)
         await self._slot.claim(self._transaction, self._answer)

@@ -140,7 +140,11 @@ def describe(kv: KV) -> dict[str, Token | None]:
 
 
 def remove(kv: KV, name: str) -> bool:
-    """Remove a token, and return whether it existed. Raises: InvalidInput."""
+    """Remove a token, and return whether it existed.
+
+    Raises:
+        InvalidInput: The name is malformed.
+    """
     _check_name(name)
     return kv.delete(PREFIX + name)
 

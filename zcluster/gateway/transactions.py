@@ -90,7 +90,7 @@ async def apply(exchange: Exchange, plan: Plan) -> Applied:
 
 
 async def apply_with(client: AsyncClient, caller: Caller, plan: Plan, slot: ReceiptSlot | None) -> Applied:
-    """Like `apply`, for a request whose slot is known. Raises: Problem, and the errors of the store."""
+    """Like `apply`, for a request whose slot is known."""
     if slot is None and all(condition.is_native for condition in plan.conditions):
         return await _apply_directly(client, caller, plan)
     _check(client, plan)
@@ -110,7 +110,11 @@ async def apply_with(client: AsyncClient, caller: Caller, plan: Plan, slot: Rece
 
 @asynccontextmanager
 async def turns_at(client: AsyncClient, keys: Iterable[str], streams: Iterable[str]) -> AsyncIterator[None]:
-    """Keep this gateway's other requests from predicting these keys and streams. Raises: Busy."""
+    """Keep this gateway's other requests from predicting these keys and streams.
+
+    Raises:
+        Busy: Other requests have held them for too long.
+    """
     names = sorted([("kv", key) for key in keys] + [("", name) for name in streams])
     if not names:
         yield

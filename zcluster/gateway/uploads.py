@@ -77,7 +77,11 @@ def is_upload(exchange: Exchange) -> bool:
 
 
 async def read_arguments(exchange: Exchange) -> Arguments:
-    """Read a body that is no upload. Raises: Problem."""
+    """Read a body that is no upload.
+
+    Raises:
+        Problem: The body is too large or malformed.
+    """
     try:
         arguments = await exchange.read_json(Arguments, default=b"{}")
     except Problem as problem:
@@ -90,7 +94,11 @@ async def read_arguments(exchange: Exchange) -> Arguments:
 
 @asynccontextmanager
 async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
-    """Read an upload, which counts against the budget until the block ends. Raises: Problem."""
+    """Read an upload, which counts against the budget until the block ends.
+
+    Raises:
+        Problem: The upload is too large or malformed.
+    """
     limit = exchange.caller.budget.terms().upload_bytes_max
     body_bytes_max = max(limit, JSON_BYTES_MAX)  # the body may turn out to be JSON
     share = exchange.announced_bytes()

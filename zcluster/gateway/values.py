@@ -28,7 +28,11 @@ class WithValue(Input, kw_only=True):
     value_base64: bytes | UnsetType = UNSET
 
     def data(self) -> bytes:
-        """Return the bytes. Raises: Problem, unless exactly one of the fields is set."""
+        """Return the bytes.
+
+        Raises:
+            Problem: Both fields are set, or neither.
+        """
         if self.value is not UNSET and self.value_base64 is UNSET:
             return self.value.encode()
         if self.value is UNSET and self.value_base64 is not UNSET:
@@ -60,7 +64,8 @@ def value_fields(value: bytes | None) -> dict[str, Any]:
 def check_plain(*values: Any) -> None:
     """Refuse JSON that is nested too deeply, or that has the key by which stored jobs mark their own notes.
 
-    Raises: Problem.
+    Raises:
+        Problem: The value has a reserved key, or is nested too deeply.
     """
     level = list(values)
     for _ in range(DEPTH_MAX + 1):
