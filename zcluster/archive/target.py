@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol
 
 from zcluster.archive.directory import DirectoryTarget
+from zcluster.archive.s3 import S3Target
 
 
 class Target(Protocol):
@@ -37,5 +38,11 @@ class Target(Protocol):
 
 
 def open_target(address: str) -> Target:
-    """Return the target at an address, without touching it."""
+    """Return the target at an address, without touching it.
+
+    Raises:
+        InvalidInput: The address is malformed, or S3's library or credentials are missing.
+    """
+    if "://" in address:
+        return S3Target(address)
     return DirectoryTarget(Path(address).expanduser().absolute())

@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.owned_files import OwnedFile, ReadAt, ReadFile
-from zcluster.base.types import Configuration, Identity, Index, SnapshotMeta, Term
+from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt, ReadFile
+from zcluster.base.types import Configuration, Entry, Identity, Index, SnapshotMeta, Term
 from zcluster.config import FORMAT, ClusterSpec, Settings
 from zcluster.errors import Conflict, Corrupt, StorageError
 from zcluster.machines.host import ClusterMachine
@@ -195,11 +195,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     for entry in entries:
         if entry.index != applied.index + 1:
             break  # a hole: what lies behind it may have been chosen, but what it was to be applied to is not known
-        while applied.index < entry.index:
-            with suppress(Unfinished):
-                applied.apply(entry)
-        for service in machine.services.values():
-            created, dropped = service.files.take_changes()
+        for created, dropped in apply_whole(applied, entry):
             unwritten.update(created)
             for file in dropped:
                 unwritten.pop(file, None)
@@ -213,6 +209,14 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
         left_out=sum(entry.index > applied.index for entry in entries),
         unwritten=unwritten,
     )
+
+
+def apply_whole(applied: Applied, entry: Entry) -> list[FileChanges]:
+    """Apply the next entry to its end, and return the files that the services have created and dropped."""
+    while applied.index < entry.index:
+        with suppress(Unfinished):
+            applied.apply(entry)
+    return [service.files.take_changes() for service in applied.machine.services.values() if service.files.changed]
 
 
 # -- a new cluster -----------------------------------------------------------------------------------------------------

@@ -127,7 +127,7 @@ def write_backup(
             for file in checkpoint.files:
                 begin = copier.offset
                 copier.append(steps(file, read_file(file)))
-                if _checksum(_gently(steps(file, _reader(disk, temporary, begin)))) != file.checksum:
+                if _checksum(_gently(steps(file, file_reader(disk, temporary, begin)))) != file.checksum:
                     raise Corrupt(target, begin, f"the copy of {file_name(file)} differs from what was written")
             with CheckpointReader(disk, temporary, base, checkpoint.size) as copy:
                 manifest = msgspec.structs.replace(manifest, blake2b=_digest(_gently(_pieces(copy))))
@@ -306,7 +306,7 @@ class _Copier:
             self._progress(self.offset - self._base)
 
 
-def _reader(disk: Disk, path: Path, base: int) -> ReadAt:
+def file_reader(disk: Disk, path: Path, base: int) -> ReadAt:
     """Return a function that reads the content of a file which begins at `base` in a backup. It checks nothing."""
 
     def read_at(offset: int, size: int) -> bytes:
@@ -366,7 +366,7 @@ class Backup:
 
     def read_file(self, file: OwnedFile) -> ReadAt:
         """See `ReadFile`; it works after the backup is closed, too. `FileDirectory.write` checks the content again."""
-        return _reader(self._disk, self._checkpoint.path, self._starts[file])
+        return file_reader(self._disk, self._checkpoint.path, self._starts[file])
 
     def check_files(self, progress: Progress) -> None:
         """Read the files behind the checkpoint.
@@ -406,7 +406,7 @@ def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: 
     try:
         handle = disk.open(path)
         try:
-            manifest, base = _read_manifest(path, lambda size, offset: disk.pread(handle, size, offset))
+            manifest, base = read_manifest(path, lambda size, offset: disk.pread(handle, size, offset))
             size_bytes = disk.size(handle) - base
         finally:
             disk.close(handle)
@@ -453,14 +453,14 @@ def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path, progress: Progre
         copy.write(data)
         return data
 
-    manifest, _ = _read_manifest(name, take)
+    manifest, _ = read_manifest(name, take)
     left = manifest.body_bytes + 1  # one more byte shows that something follows its end
     while left > 0 and (piece := take(min(left, PIECE_BYTES))):
         left -= len(piece)
         progress(min(manifest.body_bytes + 1 - left, manifest.body_bytes), manifest.body_bytes)
 
 
-def _read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manifest, int]:
+def read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manifest, int]:
     """The manifest, and where the checkpoint begins. `read` takes a size and an offset, and is called in order."""
     fixed = read(HEADER.size, 0)
     if not fixed or fixed[: len(MAGIC)] != MAGIC[: len(fixed)]:

@@ -1,0 +1,163 @@
+"""An archive's target in S3, through obstore, which reads the AWS_* variables of this process."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Final
+
+from zcluster.errors import InvalidInput, StorageError
+
+REQUEST_S: Final = 30.0
+"""The time limit of one request. None carries much more than PART_BYTES, unless a base exceeds PARTS_MAX of them."""
+PART_BYTES: Final = 8 << 20
+PARTS_MAX: Final = 10_000
+
+_CREDENTIALS: Final = (
+    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
+    ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",),
+    ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
+    ("AWS_METADATA_ENDPOINT",),
+)
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_IN_HEADERS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
+_ADDRESS: Final = re.compile(r"s3://(?P<bucket>[A-Za-z0-9][A-Za-z0-9._-]*)(?P<prefix>(/(?!\.+(/|$))[\w.=+-]+)*)/?")
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+_REASONS: Final = (
+    r"<Code>(\w+)</Code>",
+    r"status code: (\d+[A-Za-z ]*)",
+    r'\bmessage: "([\w ]+)"',
+    r"(TimedOut|dns error|InvalidCertificate|BareRedirect|IncompleteMessage|Missing\w+)",
+)
+"""The parts of obstore's errors that may be shown. The whole text can quote a key or a token."""
+
+
+def split_address(address: str) -> tuple[str, str]:
+    """Return the bucket and the prefix. The error does not quote the address, which may hold a password.
+
+    >>> split_address("s3://bucket/shop/")
+    ('bucket', 'shop')
+    """
+    found = _ADDRESS.fullmatch(address)
+    if found is None:
+        raise InvalidInput(
+            "an archive is a directory or s3://BUCKET/PREFIX, with letters, digits and ._-=+/ in the prefix. "
+            "Credentials go into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and a server into AWS_ENDPOINT_URL"
+        )
+    return found["bucket"], found["prefix"].removeprefix("/")
+
+
+def check_variables(environ: Mapping[str, str]) -> None:
+    """Raise InvalidInput unless the variables name credentials. Without any, obstore would ask a cloud's address."""
+    if not any(all(environ.get(name) for name in names) for names in _CREDENTIALS):
+        raise InvalidInput(
+            "there are no credentials for S3; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or "
+            "AWS_METADATA_ENDPOINT for an instance's role. Profiles in ~/.aws are not read"
+        )
+    for name in _ENDPOINTS:
+        if name in environ and not _ENDPOINT.fullmatch(environ[name]):
+            raise InvalidInput(f"{name} must look like https://HOST[:PORT], without a password; correct or unset it")
+    for name in _IN_HEADERS:
+        if not re.fullmatch("[!-~]*", environ.get(name, "")):
+            raise InvalidInput(f"{name} contains a space, a line break or a character outside ASCII; remove it")
+
+
+class S3Target:
+    """See `Target`."""
+
+    def __init__(self, address: str) -> None:
+        bucket, prefix = split_address(address)
+        check_variables(os.environ)
+        try:
+            from obstore.store import S3Store
+        except ImportError:
+            raise InvalidInput("an archive in S3 needs obstore: pip install 'zcluster-local[s3]'") from None
+        self.address = address.removesuffix("/")
+        with self._translating("open", ""):
+            self._store = S3Store(
+                bucket,
+                prefix=prefix or None,
+                disable_bulk_delete=True,  # some providers lack it
+                client_options={"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)},
+                retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=REQUEST_S / 3)},
+            )
+
+    def create(self, name: str, content: bytes | Path) -> bool:
+        from obstore.exceptions import AlreadyExistsError
+
+        with self._translating("write", name), suppress(AlreadyExistsError):
+            if isinstance(content, Path) and content.stat().st_size > PART_BYTES:
+                return self._create_in_parts(name, content)
+            self._store.put(name, content, mode="create")
+            return True
+        return False
+
+    def _create_in_parts(self, name: str, path: Path) -> bool:
+        """Look, then upload: obstore's conditional put would hold the whole file in memory.
+
+        Nobody takes the name in between, because a history has one writer and a base's name includes its time.
+        """
+        with suppress(FileNotFoundError):
+            self._store.head(name)
+            return False
+        part_bytes = max(PART_BYTES, path.stat().st_size // PARTS_MAX + 1)
+        self._store.put(name, path, chunk_size=part_bytes, max_concurrency=2)
+        return True
+
+    def replace(self, name: str, content: bytes) -> None:
+        with self._translating("write", name):
+            self._store.put(name, content, use_multipart=False)
+
+    def read(self, name: str) -> Iterator[bytes]:
+        with self._translating("read", name):
+            try:
+                yield from self._pieces(name)
+                return
+            except FileNotFoundError as error:
+                if _reason(error) == "NoSuchBucket":
+                    raise
+        raise FileNotFoundError(name)
+
+    def _pieces(self, name: str) -> Iterator[bytes]:
+        answer = self._store.get(name)
+        size_bytes = answer.meta["size"]
+        if size_bytes <= PART_BYTES:
+            yield bytes(answer.bytes())
+            return
+        del answer  # one request for all of it might exceed the time limit
+        for start in range(0, size_bytes, PART_BYTES):
+            yield bytes(self._store.get_range(name, start=start, end=min(start + PART_BYTES, size_bytes)))
+
+    def children(self, folder: str = "") -> list[str]:
+        with self._translating("list", folder):
+            listed = self._store.list_with_delimiter(folder or None)
+        names = [*listed["common_prefixes"], *(found["path"] for found in listed["objects"])]
+        return sorted(name.rpartition("/")[2] for name in names if name != folder)
+
+    def delete(self, name: str) -> None:
+        with self._translating("delete", name), suppress(FileNotFoundError):
+            self._store.delete(name)
+
+    @contextmanager
+    def _translating(self, action: str, name: str) -> Iterator[None]:
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            raise StorageError(
+                f"cannot {action} {self.address}/{name}: {_reason(error)}; check the bucket, the credentials, "
+                "AWS_REGION and AWS_ENDPOINT_URL"
+            ) from None
+
+
+def _reason(error: Exception) -> str:
+    for pattern in _REASONS:
+        if found := re.search(pattern, str(error)):
+            return found[1]
+    return f"the request failed ({type(error).__name__})"
