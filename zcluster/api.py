@@ -315,8 +315,8 @@ class Client(metaclass=HidesInternals):
             Exception: The first exception of a function, with a note that names the item or key.
             Conflict: `output` exists.
             StorageError: The scratch files or the output cannot be written.
-            WrongType: An argument has the wrong type.
-            InvalidInput: An argument has a value that is not allowed.
+            WrongType: `mapper` or `reducer` is not callable, or `inputs` is not iterable.
+            InvalidInput: `partitions` is below 1, `fold` comes with `combine`, or an input file cannot be read.
             Unpicklable: The code or an argument cannot be pickled.
             WorkerDied: A task's worker died in each attempt.
         """
@@ -331,8 +331,8 @@ class Client(metaclass=HidesInternals):
         docs/actors.md.
 
         Raises:
-            WrongType: An argument has the wrong type.
-            InvalidInput: An argument has a value that is not allowed.
+            WrongType: `cls` is not a class.
+            InvalidInput: The name is too long or not valid Unicode, or the class of a named actor cannot be imported.
             Unpicklable: The code or an argument cannot be pickled.
             NotSupported: The client's adapter lacks this feature.
             Conflict: An actor of another class has the name.
@@ -363,8 +363,8 @@ class Client(metaclass=HidesInternals):
                 `timeout`, or else 60.
 
         Raises:
-            InvalidInput: An argument has a value that is not allowed.
-            WrongType: An argument has the wrong type.
+            InvalidInput: The name is malformed, or `timeout` is out of range.
+            WrongType: `service` is neither a name nor the class of a service.
             NotSupported: The client's adapter lacks this feature.
         """
         from zcluster.services.handle import open_handle
@@ -397,7 +397,7 @@ class Client(metaclass=HidesInternals):
         docs/tasks.md lists the options.
 
         Raises:
-            InvalidInput: An option has a value that is not allowed.
+            InvalidInput: An option is out of range, such as a negative `retries`.
             WrongType: An option is unknown.
             NotSupported: Dask or Ray lacks the option.
         """

@@ -63,7 +63,7 @@ class Executor(concurrent.futures.Executor):
 
     Raises:
         NotRunning: The cluster does not exist or is not running.
-        InvalidInput: An argument has a value that is not allowed.
+        InvalidInput: A number is below 1, or `max_workers` is given twice or with the name of a cluster.
     """
 
     def __init__(
@@ -294,8 +294,8 @@ def _make_program(
     """Return a program with this set-up, or None if the process's own will do.
 
     Raises:
-        WrongType: An argument has the wrong type.
-        InvalidInput: An argument has a value that is not allowed.
+        WrongType: `initializer` is not callable, or `tasks_max` is not a whole number.
+        InvalidInput: `tasks_max` is below 1.
     """
     if initializer is not None and not callable(initializer):
         raise WrongType(f"initializer must be a function, not {initializer!r}")

@@ -180,7 +180,6 @@ class ActorBackend(Protocol):
             InvalidInput: The name is too long or not valid Unicode, or the class of a named actor cannot be imported.
             Conflict: An actor of another class has the name, or the cluster has no workers.
             Unpicklable: The class or an argument cannot be pickled.
-            NotSupported: The request is not supported here.
         """
 
     def find(self, name: str, options: Options) -> ActorRef | None:

@@ -110,7 +110,7 @@ def create(
         StorageError: The recipe cannot be written.
         NotRunning: The cluster does not exist or is not running.
         Timeout: The router has not registered the actor in time.
-        Closed: The object, or its client, has been closed.
+        Closed: The client has been closed.
     """
     check_class(cls, options.name)
     return launch(backend, cls, Entry(Program.current(), process.run_actor, (cls, *args), kwargs), options, methods)

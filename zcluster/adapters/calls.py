@@ -188,7 +188,6 @@ def load_call(call: bytes, values: Sequence[Any]) -> Callable[[], Any]:
 
     Raises:
         Unpicklable: The function or its arguments cannot be unpickled here.
-        NotSupported: The request is not supported here.
         Exception: The exception of an input.
     """
     fields, outcomes = pickle.loads(call)

@@ -39,7 +39,7 @@ class Keeper(Protocol):
         """Begin to fetch a kept outcome. The future gives it, or the error that prevented that.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
         """
 
 
@@ -226,7 +226,7 @@ def with_inputs(packed: Packed, keeper: Keeper | None) -> tuple[bytes, list[Any]
 
     Raises:
         Unpicklable: The result of an input cannot be pickled.
-        Closed: The object, or its client, has been closed.
+        Closed: The client that keeps an input's result has been closed.
     """
     if not packed.futures:
         return packed.join([]), packed.scattered

@@ -254,7 +254,7 @@ class AdapterBackend:
 
         Raises:
             NotSupported: The system cannot host actors.
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
         """
         self._check_open()
         return self.adapter.actors()

@@ -72,6 +72,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
 
         Args:
             chosen: the child's options, which replace the task's own.
+
         Raises:
             InvalidTask: Django does not allow the queue or the priority.
         """

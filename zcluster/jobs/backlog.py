@@ -187,6 +187,7 @@ class Backlog:
         skip_delays: treat every delay, back-off and sleep as over. Timeouts of waits for a signal still apply.
         expires: function -> its `expires`.
         is_guest: only adoptable jobs become ready.
+
     Attributes:
         active: the jobs that have a job runner, by id.
         active_by_function: their numbers.

@@ -95,6 +95,7 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
 
     Returns:
         The value of the step.
+
     Raises:
         WrongType, TooLarge, InvalidInput: as for `Jobs.enqueue`.
         Conflict: the `id` or `unique` text belongs to this job, or to a job of another function.

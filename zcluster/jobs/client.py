@@ -141,7 +141,7 @@ class Job(BaseJob["Client"], Generic[T]):
         """Wait until the job is done, failed or cancelled, and return its `info`.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The job has not ended within `timeout` seconds.
         """
         deadline = calls.deadline_after(timeout)
         return run(self._client.kv, calls.wait(self._handle, deadline), deadline)
@@ -171,7 +171,7 @@ class Job(BaseJob["Client"], Generic[T]):
         Changes in quick succession may come as one. `timeout` is for the whole iteration.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The job has not ended within `timeout` seconds.
         """
         deadline, last = calls.deadline_after(timeout), None
         while last := run(self._client.kv, calls.next_update(self._handle, last, deadline), deadline):

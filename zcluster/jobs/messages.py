@@ -77,6 +77,7 @@ def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes, message_id:
 
     Args:
         message_id: nothing is added if a value of this name has had the same id.
+
     Returns:
         False if the workflow's only `receive` of this name has timed out.
     """
@@ -105,6 +106,7 @@ def receive(journal: Journal, name: str, number: int, wait: Callable[[], None]) 
     Args:
         number: counts the run's calls of `receive` with this name, from 1.
         wait: is called if there is no value. It ends the run, or returns if the timeout is over.
+
     Returns:
         The encoded value, or an encoded None after the timeout.
     """

@@ -50,6 +50,7 @@ def decode_again(annotation: Any, decode: Callable[[bytes], Any], data: bytes) -
 
     Args:
         decode: the ordinary decoder of the annotation.
+
     Raises:
         The exception of `decode`, if the value cannot be rebuilt either.
     """

@@ -81,6 +81,7 @@ class Batch:
 
     Args:
         write_operations_max: the most that one write may take.
+
     Attributes:
         popped, expired: the jobs that left the backlog's ready and expiring jobs for it.
         turn, unpaused: the conditions of its claims.
@@ -133,6 +134,7 @@ class Scheduler:
         functions: the functions that it has, by name.
         operations_max: the comparisons and operations that one transaction may have.
         attempts_max: a job fails when its process has died this often in a row.
+
     Attributes:
         workers: the number of tasks that can run at once.
         registration: the value that the job runner's key must have; None if it must register again.

@@ -52,6 +52,7 @@ def convert(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
 
     Args:
         is_batched: the annotations are those of lists of such arguments.
+
     Raises:
         Exception: any error from the checks of an annotated class.
     """
@@ -132,6 +133,7 @@ def resolve(function: Callable[..., Any], arguments: bytes, texts: bytes, old_na
 
     Args:
         old_names: the parameters for which the positional arguments were meant; see `parameters`.
+
     Raises:
         WrongType: a parameter would get an integer of more than 64 bits.
     """

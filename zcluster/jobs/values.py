@@ -45,6 +45,7 @@ class Converter:
 
     Args:
         advice: for the error about a value whose type is lost.
+
     Attributes:
         exact_types: the types whose values all come back unchanged, and so need no check.
         is_plain: the annotation has no class whose code decoding could call.
@@ -244,6 +245,7 @@ class Signature:
 
         Args:
             old_names: the positional parameters of the function that has had these arguments.
+
         Raises:
             WrongType: The function does not take them, or it is unclear which parameter has replaced an old one.
         """
@@ -271,6 +273,7 @@ class Signature:
 
         Args:
             is_replay: tells whether a workflow has had them before. It is called only if that matters.
+
         Raises:
             WrongType: the stored arguments do not match the annotations.
         """
@@ -300,6 +303,7 @@ class Signature:
 
         Args:
             in_workflow: a workflow reads it in each of its runs, and must always get the same value.
+
         Raises:
             WrongType: the stored result does not match the annotation. None always does.
         """

@@ -52,6 +52,7 @@ class Workload:
 
     Args:
         jobs: the backlog's.
+
     Attributes:
         runs: by job id, oldest first.
         finished: those of them that have an outcome.

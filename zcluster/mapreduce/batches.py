@@ -51,6 +51,7 @@ class Batches:
 
     Args:
         count_min: the least number of batches for an iterable with a length, in case later items are slower.
+
     Attributes:
         total: the number of items, if it is known.
     """

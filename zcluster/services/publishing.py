@@ -53,7 +53,7 @@ class Publisher:
         """Try to store both, with a rank for the record. Call it again until `is_current`.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
         """
         if self._lease is not None and not self._lease.alive:
             self._lease = self._record = self._figures = None

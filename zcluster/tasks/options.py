@@ -171,7 +171,7 @@ def apply_options(options: "Options", changes: Mapping[str, object], backend: st
 
     Raises:
         WrongType: Unknown option.
-        InvalidInput: Bad value.
+        InvalidInput: An option is out of range.
         NotSupported: The backend lacks the option.
     """
     for name in changes.keys() - OPTIONS.keys():

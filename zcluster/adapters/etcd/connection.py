@@ -66,7 +66,7 @@ class WatchStream(Protocol):
         """A step's call: return the next answer, or None at the end.
 
         Raises:
-            grpc.RpcError: The gRPC call failed.
+            grpc.RpcError: etcd has ended the stream with an error, or the connection broke.
         """
 
     def cancel(self) -> None: ...
@@ -187,8 +187,8 @@ class Connection(ABC):
         """Send one request to one node.
 
         Raises:
-            grpc.RpcError: The gRPC call failed.
-            Closed: The object, or its client, has been closed.
+            grpc.RpcError: The node has refused the request, or has not answered within `seconds`.
+            Closed: The connection has been closed.
         """
         try:
             stub = self.stub(node, method)
@@ -208,7 +208,7 @@ class Connection(ABC):
         """Open a stream to the current node, and return both.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The connection has been closed.
             Timeout: The node or the login has not answered in time.
         """
         self.check_open()

@@ -110,7 +110,7 @@ class Connection:
         """Start a coroutine without waiting for it.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The connection is closed, or belongs to the parent of this forked process.
         """
         if self._forks != liveness.forks:
             raise Closed("this connection to NATS belongs to the parent process; get the stream from the client again")

@@ -105,7 +105,7 @@ class Plan:
             InvalidInput: A program cannot be executed, or an input or an archive cannot be read.
             Conflict: The output exists.
             StorageError: The scratch or output files cannot be written or read.
-            WorkerDied: The worker process died.
+            WorkerDied: A task has lost its process in every attempt.
         """
         job = self._job
         splits = list(self._lines.ranges(self._split_size(pool.backend.count_workers())))

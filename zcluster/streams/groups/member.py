@@ -229,7 +229,7 @@ class Member:
         """Wait for a batch, also through outages. Return None once `stop()` is true, for which the bell must ring.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: No batch has arrived within `timeout` seconds.
             Compacted: The requested changes or records are no longer kept.
         """
         deadline = self._clock() + timeout

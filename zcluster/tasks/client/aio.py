@@ -83,7 +83,7 @@ async def as_completed(
     """Yield each future as soon as it is done.
 
     Raises:
-        TimeoutError: The time limit has passed.
+        TimeoutError: Not all were done within `timeout` seconds.
     """
     deadline = None if timeout is None else monotonic() + timeout
     pending = {_as_future(awaitable) for awaitable in awaitables}

@@ -80,7 +80,7 @@ class TaskBackend(Protocol):
         """The argument of `connect` that reaches the same workers from another process.
 
         Raises:
-            NotSupported: The request is not supported here.
+            NotSupported: No other process can reach these workers.
         """
 
     def count_workers(self) -> int:
@@ -106,7 +106,7 @@ class TaskBackend(Protocol):
 
         Raises:
             Unpicklable: The function or an argument cannot be pickled.
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
             NotSupported: The backend cannot honour `rerun=False`.
         """
 

@@ -44,6 +44,7 @@ class Chunker:
     Args:
         fixed: the size of every chunk. None means that it follows from `measured`.
         length: the number of items, if it is known.
+
     Attributes:
         item_ns: the smoothed time per item, once it has been measured.
         largest: the greatest size that `read` was asked for.

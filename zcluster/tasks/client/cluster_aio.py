@@ -140,7 +140,7 @@ class ChunkSignal:
         """Wait until `chunk` is done, and keep submitting later chunks meanwhile.
 
         Raises:
-            TimeoutError: The time limit has passed.
+            TimeoutError: The map's timeout has passed.
         """
         await asyncio.sleep(0)  # let other coroutines run even if results are always ready
         while not chunk.done():

@@ -116,7 +116,7 @@ def as_completed(futures: Iterable[F], timeout: float | None) -> Iterator[F]:
     """Yield each future once, when it is done, and keep no reference to it afterwards.
 
     Raises:
-        TimeoutError: The time limit has passed.
+        TimeoutError: Not all were done within `timeout` seconds.
     """
     waiter = _Waiter(futures, timeout)
     total = len(waiter.futures)

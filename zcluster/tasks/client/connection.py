@@ -139,7 +139,7 @@ class Link:
         """Block while the router's queue is full.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
             Timeout: If there is no router.
         """
         self.session.wait_to_submit(lambda: self.sender.room > 0 or self.session.refused is not None)

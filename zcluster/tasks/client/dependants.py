@@ -37,7 +37,7 @@ def put_dependant(link: Link, program: Program, call: Call, futures: Futures, ga
     """Like `Link.put`, for a call with inputs. With `gather`, the call is never settled before this returns.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The client is closed, or an unfinished input belongs to the parent of this forked process.
         Unpicklable: Raised for an input that can never be done.
     """
     own, others = [], []

@@ -301,7 +301,7 @@ def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
     """Block while unfinished calls hold too much data.
 
     Raises:
-        Closed: The object, or its client, has been closed.
+        Closed: The client has been closed.
         Timeout: If there is no router.
     """
     while is_loaded():

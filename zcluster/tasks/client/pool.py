@@ -107,7 +107,7 @@ class TaskPool(TaskFacade[TaskBackend]):
 
         Raises:
             Unpicklable: The function or an argument cannot be pickled.
-            Closed: The object, or its client, has been closed.
+            Closed: The client has been closed.
             Conflict: If the cluster runs another version of Python.
         """
         return self.submit_call(function, args, kwargs, pop_flags(kwargs) if kwargs else 0)

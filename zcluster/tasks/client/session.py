@@ -207,7 +207,7 @@ class Session:
         """Block, without the lock, until `done()`. Return False after ROUTER_S without a router.
 
         Raises:
-            Closed: The object, or its client, has been closed.
+            Closed: The session has been closed.
         """
         while not self._channel.wait(done, ROUTER_S):
             with self._channel.lock:

@@ -219,10 +219,10 @@ class TaskFuture(Future[T], metaclass=HidesInternals):
 
         Raises:
             Exception: The task's exception.
-            WorkerDied: The worker process died.
-            TimeoutError: The time limit has passed.
+            WorkerDied: The task's process has died, and no further attempt is allowed.
+            TimeoutError: The task is not done after `timeout` seconds. It is not cancelled.
             CancelledError: The call was cancelled.
-            Closed: The object, or its client, has been closed.
+            Closed: The client was closed before the result arrived.
         """
         if self._state is not FINISHED:
             if self._state not in _DONE_STATES:
