@@ -14,27 +14,29 @@ import pytest
 UNIT = "tests/unit/"
 CHOSEN = {
     "store.md": [
-        "e2e/test_survival.py::test_kill_cycles_lose_nothing",
-        "e2e/test_cached_reads.py::test_every_kind_of_change_is_seen_at_once",
-        "e2e/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
+        "e2e/faults/test_survival.py::test_kill_cycles_lose_nothing",
+        "e2e/store/test_cached_reads.py::test_every_kind_of_change_is_seen_at_once",
+        "e2e/store/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
         "e2e/interruptions/test_timers.py::test_timers_disturb_no_other_call_thread_lease_or_watch",
     ],
-    "coordination.md": ["e2e/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"],
-    "streams.md": ["e2e/test_streams.py::test_records_come_back_from_files_and_from_the_tail"],
+    "coordination.md": [
+        "e2e/coordination/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"
+    ],
+    "streams.md": ["e2e/streams/test_streams.py::test_records_come_back_from_files_and_from_the_tail"],
     "consumer-groups.md": [
-        "e2e/test_groups_and_objects.py::test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed"
+        "e2e/streams/test_groups_and_objects.py::test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed"
     ],
     "objects.md": [
-        "e2e/test_groups_and_objects.py::test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_killed"
+        "e2e/streams/test_groups_and_objects.py::test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_killed"
     ],
     "tasks.md": [
-        "e2e/test_task_survival.py::test_killing_a_node_moves_its_tasks",
-        "e2e/test_executor.py::test_a_call_that_kills_its_worker_is_lost_alone",
+        "e2e/tasks/test_task_survival.py::test_killing_a_node_moves_its_tasks",
+        "e2e/tasks/test_executor.py::test_a_call_that_kills_its_worker_is_lost_alone",
     ],
-    "pipelines.md": ["e2e/test_readme.py::test_program_runs[pipelines_1]"],
+    "pipelines.md": ["e2e/manual/test_readme.py::test_program_runs[pipelines_1]"],
     "actors.md": ["e2e/actors/test_hosting.py::test_under_random_kills_every_call_ends_and_none_runs_twice"],
     "services.md": ["e2e/services/test_services.py::test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing"],
-    "map-reduce.md": ["e2e/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
+    "map-reduce.md": ["e2e/tasks/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
     "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],
     "jobs.md": ["e2e/cli/test_jobs.py::test_a_job_outlives_its_job_runner_the_supervisor_and_down"],
     "job-controls.md": ["e2e/jobs/test_job_faults.py::test_hooks_hear_of_every_kind_of_final_failure"],
@@ -47,22 +49,22 @@ CHOSEN = {
     "command-line.md": [
         "e2e/cli/test_commands.py::test_demo",
         "e2e/cli/test_dashboard.py::test_kill_from_the_page",
-        "e2e/test_nothing_left.py::test_when_it_is_at_work[script-9]",
+        "e2e/cli/test_nothing_left.py::test_when_it_is_at_work[script-9]",
     ],
-    "faults.md": ["e2e/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
-    "testing.md": ["e2e/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
+    "faults.md": ["e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
+    "testing.md": ["e2e/testing/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
     "your-process.md": ["e2e/guest/test_changes.py::test_naming_an_error_changes_nothing_and_reads_no_other_sources"],
-    "checking.md": ["e2e/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
+    "checking.md": ["e2e/faults/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
     "simulator.md": ["sim/test_runs.py::test_report_is_independent_of_process_count"],
     "benchmarking.md": ["e2e/cli/test_commands.py::test_bench_kv_tasks_sweep_and_compare"],
     "operations.md": [
-        "e2e/test_engines.py::test_a_backup_is_restored_into_the_other_engine",
+        "e2e/backups/test_engines.py::test_a_backup_is_restored_into_the_other_engine",
         "e2e/supervisor/test_scale.py::test_client_finds_new_nodes",
         "e2e/cli/test_config.py::test_replicas_agree_about_limits_through_kills_replays_and_interruptions",
-        "e2e/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
+        "e2e/upgrades/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
     ],
-    "moving.md": ["e2e/test_moving.py::test_a_rollback_loses_none_of_the_newer_jobs"],
-    "metrics.md": ["e2e/test_metrics.py::test_counts_are_those_of_what_clients_did"],
+    "moving.md": ["e2e/manual/test_moving.py::test_a_rollback_loses_none_of_the_newer_jobs"],
+    "metrics.md": ["e2e/monitoring/test_metrics.py::test_counts_are_those_of_what_clients_did"],
     "tracing.md": ["e2e/tracing/test_traces.py::test_one_request_is_one_trace_without_secrets"],
     "several-hosts.md": ["adapters/test_restore.py::test_jobs_messages_objects_and_coordination_go_on"],
     "shared-data.md": ["adapters/test_shared_data.py::test_every_client_of_a_host_uses_the_shared_data"],

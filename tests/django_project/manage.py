@@ -1,4 +1,4 @@
-"""A Django project whose tasks run on zcluster. `tests/e2e/test_django.py` runs its scenarios in a copy."""
+"""A Django project whose tasks run on zcluster. `tests/e2e/jobs/test_django.py` runs its scenarios in a copy."""
 
 import os
 import sys

@@ -123,7 +123,7 @@ def listing_behind_a_write(kv: KV) -> None:
 
 
 def test_nodes_of_older_code_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    older = str(Path(__file__).with_name("older_node.py"))
+    older = str(Path(__file__).parents[1] / "older_node.py")
     monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (older,)})
     with (
         zcluster.LocalCluster(nodes=3, workers=0) as cluster,

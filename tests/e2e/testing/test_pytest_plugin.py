@@ -19,7 +19,7 @@ import pytest
 import zcluster
 from zcluster.testing import ClusterUnderTest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "examples" / "testing"
 BLOCKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
 VISITS, BANK, BANK_TEST, MENDED, NODES, COUNTING, PRICE = BLOCKS

@@ -24,7 +24,7 @@ from zcluster.objects import Replicated
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 WATCHDOG_S = 90.0
 
 CONSUMER = """

@@ -22,7 +22,7 @@ from zcluster.system import control
 
 pytestmark = [pytest.mark.slow, both_engines]
 
-FAULTY = str(Path(__file__).with_name("faulty_node.py"))
+FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 TIMEOUT_S = 3.0
 """Of elections. A disk that is stuck for half of it costs a leader its leadership; a busy machine's are for less."""
 

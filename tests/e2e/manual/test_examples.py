@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 HESITATE = 'while customer < 3 and thing == "teapot" and int(client.kv.get("stock/teapot")) > 0: pass'
 """Makes a customer buy a teapot after the last one is sold. By chance alone, that happens in only two runs of three."""
 

@@ -16,7 +16,7 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-FAULTY = str(Path(__file__).with_name("faulty_node.py"))
+FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 
 
 @both_engines

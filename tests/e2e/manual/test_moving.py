@@ -20,7 +20,7 @@ from tests.polling import until
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs" / "moving.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "moving.md").read_text()
 LEAVE, ARRIVE, NEW_PYTHON, ROLL_BACK, ROLL_FORWARD = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)
 SECRET = "hunter2-in-the-env-file"
 OLDER = """

@@ -14,7 +14,7 @@ import pytest
 from tests.integration.test_gates import load_script
 from tests.skips import NO_DJANGO
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PROJECT = ROOT / "tests" / "django_project"
 VISITS = """
 from django.conf import settings

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
 ZCLUSTER = [sys.executable, "-m", "zcluster"]

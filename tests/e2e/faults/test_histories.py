@@ -35,7 +35,7 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-FAULTY = str(Path(__file__).with_name("faulty_node.py"))
+FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 FAST = {"election_timeout_ms": 300, "heartbeat_ms": 75, "checkpoint_bytes": 20_000, "segment_bytes": 65_536}
 ORDINARY = (0, 1)
 

@@ -22,9 +22,9 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-DATA = Path(__file__).parent.parent / "data"
+DATA = Path(__file__).parents[2] / "data"
 DAY_S = 24 * 3600
-OLDER = str(Path(__file__).with_name("older_node.py"))
+OLDER = str(Path(__file__).parents[1] / "older_node.py")
 
 
 @pytest.mark.parametrize("version", range(1, wire.VERSION + 1))

@@ -19,7 +19,7 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-LINKED = str(Path(__file__).with_name("linked_node.py"))
+LINKED = str(Path(__file__).parents[1] / "linked_node.py")
 TIMEOUT_MS = 300
 HEALED_S = 30.0
 """Within so long after healing every client has answers again: some election timeouts, on a busy machine."""

@@ -20,7 +20,7 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-OLDER = str(Path(__file__).with_name("older_node.py"))
+OLDER = str(Path(__file__).parents[1] / "older_node.py")
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ def shared() -> Iterator[zcluster.LocalCluster]:
 @pytest.mark.parametrize("patched", ["first", "late"])
 def test_store_watches_locks_and_tasks_work_under_gevent(shared: zcluster.LocalCluster, patched: str) -> None:
     pytest.importorskip("gevent")
-    program = [sys.executable, str(Path(__file__).with_name("under_gevent.py")), str(shared.directory), patched]
+    program = [sys.executable, str(Path(__file__).parents[1] / "under_gevent.py"), str(shared.directory), patched]
     done = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stdout.split()[-1:]) == (0, ["timeouts"]), done.stderr
     assert [line for line in done.stderr.splitlines() if "that held it has ended" not in line] == []

@@ -17,7 +17,7 @@ from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-DIVERGING = str(Path(__file__).with_name("diverging_node.py"))
+DIVERGING = str(Path(__file__).parents[1] / "diverging_node.py")
 
 
 @pytest.fixture
