@@ -2,6 +2,8 @@
 
     recorder      latencies in, percentiles out; bounded memory
     loops         closed and open loops: N callers, each request measured; what one run measured
+    processes     a closed loop of many processes, with one blocking caller each
+    other_work    the processor time that other programs use meanwhile
     scratch       the keys of a run: a prefix of their own, removed at the end
     workload      what a cluster is asked for by them: `run_kv`, `run_tasks`
     balancing     balancing policies side by side, on tasks of mixed lengths

@@ -104,6 +104,7 @@ class _File(msgspec.Struct, frozen=True):
     policies: dict[str, Run] = {}
     curves: dict[str, _Curve] = {}
     error: dict[str, str] = {}
+    machine_busy: bool = False
 
 
 class Saved(NamedTuple):
@@ -111,6 +112,7 @@ class Saved(NamedTuple):
 
     runs: list[Run]
     error: str
+    machine_busy: bool = False
 
 
 class Pair(NamedTuple):
@@ -157,7 +159,7 @@ def read_saved(path: Path) -> Saved:
             runs = [*found.engines.values(), *found.policies.values()]
         if not runs:
             runs = [msgspec.json.decode(data, type=Run)]
-        return Saved(runs, found.error.get("message", ""))
+        return Saved(runs, found.error.get("message", ""), found.machine_busy)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"

@@ -58,6 +58,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(
                 f"a fail-over needs {NODES_TO_LOSE_ONE} nodes or more: with fewer, no node can take over"
             )
+        if self.kills and self.load.in_processes:
+            raise InvalidInput("a fail-over is measured from one process; use --failover with --callers")
         self.load.check()
         check_fits(self.settings, self.work.check())
         return self

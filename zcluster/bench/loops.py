@@ -27,6 +27,7 @@ from zcluster.bench.recorder import Recorder, Summary
 from zcluster.errors import Error, InvalidInput
 
 CALLERS_MAX: Final = 100_000
+PROCESSES_MAX: Final = 256
 PAUSE_AFTER_ERROR_S: Final = 0.01
 ANSWER_S: Final = 30.0
 """A request that has no response this long after the run has failed; tasks have no time limit of their own."""
@@ -59,7 +60,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         service: The time from the actual send. Only an open loop has it.
         unsent: The requests of an open loop that were due but never sent, because the system did not keep up. They
             count in `latency` with the time that they had waited at the end.
-        generator_cpu: The share of a core that the process generating the load used.
+        generator_cpu: The share of a core that the processes generating the load used.
         gaps: The (begin, end) of each stretch of at least `Load.gap_ms` without a success, in monotonic nanoseconds.
         median_per_s: The throughput, if this result merges several runs.
     """
@@ -95,7 +96,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     """The intensity and duration of a load.
 
     `rate` (requests per second) makes the loop open. `gap_ms`: report stretches without a success that last at least
-    this long; 0 reports none.
+    this long; 0 reports none. With `in_processes`, `run_kv` gives each caller a process and a blocking client.
     """
 
     callers: int = 16
@@ -103,8 +104,13 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float = 10.0
     warmup_s: float = 1.0
     gap_ms: float = 0.0
+    in_processes: bool = False
 
     def check(self) -> Load:
+        if self.in_processes and not 1 <= self.callers <= PROCESSES_MAX:
+            raise InvalidInput(f"processes must be from 1 to {PROCESSES_MAX}, not {self.callers}")
+        if self.in_processes and self.rate is not None:
+            raise InvalidInput("processes run a closed loop, which has no rate; use --rate with --callers")
         if not 1 <= self.callers <= CALLERS_MAX:
             raise InvalidInput(f"callers must be from 1 to {CALLERS_MAX}, not {self.callers}")
         if self.rate is not None and not 1e-6 <= self.rate <= 10_000_000:
@@ -114,7 +120,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-class _Run:
+class RunState:
     """The state that all callers of one run share; one event loop, so no locks."""
 
     def __init__(self, load: Load) -> None:
@@ -212,7 +218,7 @@ class _Run:
         return unsent
 
 
-async def _closed_caller(run: _Run, operation: Operation) -> None:
+async def _closed_caller(run: RunState, operation: Operation) -> None:
     """Send one request after the other until the run ends. The loop uses local names, for speed."""
     now = time.perf_counter_ns
     add = run.latency.add
@@ -231,7 +237,7 @@ async def _closed_caller(run: _Run, operation: Operation) -> None:
             add(done - start)
 
 
-async def _open_caller(run: _Run, operation: Operation) -> None:
+async def _open_caller(run: RunState, operation: Operation) -> None:
     """Take the next slot of the schedule, wait for its time and send its request, until the run ends."""
     now = time.perf_counter_ns
     service = run.service
@@ -260,7 +266,7 @@ async def _open_caller(run: _Run, operation: Operation) -> None:
             service.add(done - start)
 
 
-async def _observe(run: _Run, on_progress: OnProgress | None) -> None:
+async def _observe(run: RunState, on_progress: OnProgress | None) -> None:
     """Start the processor clock when the warm-up ends, bound the recorders, report progress; until cancelled."""
     await asyncio.sleep(max(0, run.begin - time.perf_counter_ns()) / 1e9)
     run.processor_s = time.process_time()
@@ -282,7 +288,7 @@ async def drive(
     Only `zcluster.Error` counts as a failed request; anything else is a bug of the workload: it ends the run and is
     raised. So is what `on_progress` raises.
     """
-    run = _Run(load.check())
+    run = RunState(load.check())
     caller = _closed_caller if load.rate is None else _open_caller
     observer = asyncio.create_task(_observe(run, on_progress))
     callers = [asyncio.create_task(caller(run, operation)) for _ in range(load.callers)]
@@ -311,7 +317,7 @@ async def drive(
         await asyncio.gather(observer, *callers, return_exceptions=True)
 
 
-async def _drain(run: _Run, callers: list[asyncio.Task[None]]) -> None:
+async def _drain(run: RunState, callers: list[asyncio.Task[None]]) -> None:
     """Send no more requests, and wait for the answers to those that were sent."""
     run.end = 0
     busy = [caller for caller in callers if caller not in run.sleeping]
@@ -323,7 +329,7 @@ def run_blocking(
     kind: str, load: Load, operation: Callable[[], object], settings: dict[str, Any], on_progress: OnProgress | None
 ) -> Result:
     """Run a closed loop with one caller in the calling thread, for operations of the blocking API."""
-    run = _Run(load.check())
+    run = RunState(load.check())
     now = time.perf_counter_ns
     processor_started = False
     while (start := now()) < run.end:

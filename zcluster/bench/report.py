@@ -143,10 +143,13 @@ def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> st
     """
     rate = known.get("rate")
     loop = "CLOSED loop" if rate is None else f"OPEN loop at {rate:,.0f}/s"
+    loop += f", {callers} caller{'s' if callers != 1 else ''}"
+    if "processes" in known:
+        loop += ", each in its own process"
     return " · ".join(
         (
             subject(known, engine),
-            f"{loop}, {callers} caller{'s' if callers != 1 else ''}",
+            loop,
             f"warm-up {known['warmup_s']:g}s excluded",
             f"{known['cores']} cores · Python {known['python']} · libzmq {known['libzmq']}",
         )

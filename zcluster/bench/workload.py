@@ -11,6 +11,7 @@ import platform
 import random
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -20,6 +21,7 @@ import zmq
 
 import zcluster
 from zcluster.bench.loops import ANSWER_S, Load, OnProgress, Operation, Result, run_blocking, run_load
+from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
 from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
@@ -93,8 +95,33 @@ def kv_operation(kv: AsyncKv, work: KvWork, prefix: str) -> Operation:
 
 
 @contextmanager
+def _blocking_caller(directory: Path, work: KvWork, prefix: str, processes: int, number: int) -> Iterator[Call]:
+    """Connect one of several processes. Each begins at its own place in the plan, so that their keys differ."""
+    value = work.value()
+    plan = work.plan(prefix)
+    for _ in range(number * work.plan_length // processes):
+        next(plan)
+    with zcluster.connect(directory) as client:
+        kv = client.kv
+
+        def read_or_write() -> object:
+            key, is_read = next(plan)
+            return kv.get(key, consistency=work.consistency) if is_read else kv.put(key, value)
+
+        read_or_write()  # opens the connection and the session
+        yield read_or_write
+
+
+@contextmanager
 def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
-    """`kv_operation` on keys that exist only while the block runs. Every key that it reads has a value."""
+    """`kv_operation` on keys that exist only while the block runs."""
+    with _prepared_prefix(client, work) as prefix:
+        yield kv_operation(client.aio.kv, work, prefix)
+
+
+@contextmanager
+def _prepared_prefix(client: Any, work: KvWork) -> Iterator[str]:
+    """Provide a scratch prefix under which every key that the workload reads has a value."""
     with scratch_prefix(client) as prefix:
         read_keys = sorted({key for key, is_read in islice(work.plan(prefix), work.plan_length) if is_read})
         value, batch = work.value(), max(1, FILL_BYTES // (work.value_size + FILL_OVERHEAD_BYTES))
@@ -103,7 +130,7 @@ def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
                 results = [pipeline.put(key, value) for key in read_keys[start : start + batch]]
             for result in results:
                 result.result()
-        yield kv_operation(client.aio.kv, work, prefix)
+        yield prefix
 
 
 def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
@@ -115,7 +142,10 @@ def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
         check_fits(known, work)
-    return run_settings(client, load, **msgspec.to_builtins(work))
+    settings = run_settings(client, load, **msgspec.to_builtins(work))
+    if load.in_processes:
+        settings["processes"] = load.callers
+    return settings
 
 
 def task_settings(client: Any, load: Load) -> dict[str, Any]:
@@ -174,20 +204,23 @@ def _connect(cluster: Any) -> tuple[Any, bool]:
 
 
 def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: OnProgress | None = None) -> Result:
-    """Load the key-value store of `cluster` (a client, a name or a directory) from this process.
+    """Load the key-value store of `cluster` (a client, a name or a directory).
 
     No existing key is touched, and those of the run are removed at its end, also after Ctrl-C.
 
-
     Raises:
         InvalidInput: The load or the work is invalid.
-        Error: Connecting to the cluster failed. Failed requests are counted, not raised.
+        Error: Connecting to the cluster failed, or a calling process did. Failed requests are counted, not raised.
     """
     work = (work or KvWork()).check()
     load.check()
     client, ours = _connect(cluster)
     try:
         settings = kv_settings(client, load, work)
+        if load.in_processes:
+            with _prepared_prefix(client, work) as prefix:
+                connect = partial(_blocking_caller, client.spec.path, work, prefix, load.callers)
+                return run_processes("kv", load, Caller(connect, CLIENT_MODULES), settings, on_progress)
         with prepared_operation(client, work) as operation:
             return run_load("kv", load, operation, settings, on_progress)
     finally:

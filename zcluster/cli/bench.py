@@ -12,15 +12,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from zcluster.cli.bench_shared import (
     BOTH,
+    OTHER_WORK,
     POLICY_WORKERS,
     Values,
     check_belongs_together,
     distinct_values,
     no_result,
     reason,
+    report_other_work,
     why_nothing,
 )
 from zcluster.cli.bench_sweep import sweep
@@ -78,8 +81,10 @@ def bench(ctx: click.Context) -> None:
     """Measure throughput and latency: `bench kv`, `tasks` or `streams`, or `bench sweep` for a rising load."""
     import logging
 
+    from zcluster.bench.other_work import OtherWork
     from zcluster.bench.scratch import LOGGER
 
+    ctx.meta[OTHER_WORK] = OtherWork()
     ctx.with_resource(on_termination())
     to_stderr = logging.StreamHandler()
     LOGGER.addHandler(to_stderr)
@@ -105,6 +110,9 @@ def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any
 
 @bench.command("kv")
 @load_options
+@click.option(
+    "--processes", type=int, metavar="N", help="Instead of --callers: N processes with one blocking caller each."
+)
 @click.option(
     "--read-ratio", type=float, default=0.0, metavar="X", help="Fraction of reads, 0 to 1 (default 0: writes only)."
 )
@@ -153,7 +161,10 @@ def _last_value(ctx: click.Context, parameter: click.Parameter, given: tuple[Any
 @pass_app
 @click.pass_context
 def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **given: Any) -> None:
-    """Measure durable writes (and reads) of random keys, from concurrent callers in one process.
+    """Measure durable writes (and reads) of random keys.
+
+    --callers are coroutines in one process, whose requests share messages. For the load of a web server with many
+    worker processes, use --processes, such as 4, 16 or 64.
 
     By default the running cluster is measured. The keys are created under zcluster-bench/ and removed at the end, also
     after Ctrl-C.
@@ -166,6 +177,8 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
     """
     from zcluster.bench.workload import KvWork
 
+    if given["processes"] is not None and ctx.get_parameter_source("callers") is not ParameterSource.DEFAULT:
+        raise click.UsageError("each of --processes has one caller; use either --processes or --callers")
     engines = given["engine"]
     check_belongs_together(app, bool(engines), given)
     work = KvWork(read_ratio=read_ratio, value_size=value_size).check()
@@ -355,8 +368,13 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
     from zcluster.bench.loops import Load
 
     objectives = [parse_objective(part) for text in given["slo"] for part in text.split(",")]
+    processes = given.get("processes")
     load = Load(
-        callers=given["callers"], rate=given["rate"], duration_s=given["duration"], warmup_s=given["warmup"]
+        callers=given["callers"] if processes is None else processes,
+        rate=given["rate"],
+        duration_s=given["duration"],
+        warmup_s=given["warmup"],
+        in_processes=processes is not None,
     ).check()
     return load, objectives
 
@@ -364,7 +382,7 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
 def _conclude(
     app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], runs: Sequence[tuple[str, Result]]
 ) -> int:
-    """Print and save a result's JSON, and report empty runs and missed objectives.
+    """Print and save a result's JSON, and report a busy machine, empty runs and missed objectives.
 
     The file of --output is not written if no run has completed a request.
 
@@ -374,6 +392,7 @@ def _conclude(
     Returns:
         The exit code.
     """
+    encoded |= report_other_work(app, is_temporary=any(name for name, _ in runs))
     if given["slo"]:
         encoded["slo"] = {"objectives": [part.strip() for text in given["slo"] for part in text.split(",")]}
         encoded["slo"]["missed"] = missed
@@ -438,6 +457,9 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
         app.show(title)
         if saved[name].error:
             app.show(escape(f"   incomplete: {saved[name].error}"))
+    busy = [name for name, each in saved.items() if each.machine_busy]
+    for name in busy:
+        app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
     for line in comparison.difference_lines(comparison.differences(pairs)):
         app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
@@ -448,7 +470,8 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
             worse.append(escape(f"it is incomplete: {saved['B'].error}"))
     app.outcome = CHECK_FAILED if worse else 0
     app.show("\n".join(["", *plain_table(header, rows)]))
-    app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), "tolerance": tolerance, "worse": worse})
+    verdict = {"tolerance": tolerance, "worse": worse, "machine_busy": bool(busy)}
+    app.emit({"a": str(a), "b": str(b), **comparison.comparison_to_json(pairs), **verdict})
     if not app.json:
         for sentence in worse:
             app.error(f"B is worse: {sentence}")

@@ -1,4 +1,4 @@
-"""The shared parts of the `bench` commands: options of temporary clusters, and the reasons for an incomplete result."""
+"""The shared parts of the `bench` commands: options of temporary clusters, and what casts doubt on a result."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ else:
 
 BOTH: Final = "both"
 POLICY_WORKERS: Final = 4
+OTHER_WORK: Final = "zcluster.bench.other_work"
+"""The key of the command's `OtherWork` in the `meta` of click's context."""
 OF_PRIVATE_CLUSTERS: Final = {
     "nodes": "-n",
     "durability": "--durability",
@@ -66,6 +68,21 @@ def check_belongs_together(app: App, is_temporary: bool, given: Mapping[str, Any
         )
     elif app.cluster_given is not None:
         raise click.UsageError(f"these options measure temporary clusters, not cluster {app.name!r}; leave out -c")
+
+
+def report_other_work(app: App, is_temporary: bool) -> dict[str, Any]:
+    """Warn if other programs have kept the machine busy since the command began. Return the fields for the result."""
+    from zcluster.bench.other_work import busy_warning
+    from zcluster.system.run_files import read_run_files
+
+    cluster_pids = []  # a temporary cluster descends from this process
+    if not is_temporary:
+        cluster_pids = [identity.pid for identity in read_run_files(find_directory(app.cluster_given)).values()]
+    other_cores = click.get_current_context().meta[OTHER_WORK].cores(cluster_pids)
+    warning = busy_warning(other_cores)
+    if warning is not None:
+        app.warn(warning)
+    return {"other_cpu": other_cores, "machine_busy": warning is not None}
 
 
 def reason(cut_short: BaseException) -> dict[str, str]:

@@ -15,6 +15,7 @@ from zcluster.cli.bench_shared import (
     distinct_values,
     no_result,
     reason,
+    report_other_work,
     why_nothing,
 )
 from zcluster.cli.main import verb
@@ -104,7 +105,7 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
         cut_short = error
     measured = [curve for curve in curves if curve.steps]
     failures = _failures(measured)
-    _report(app, what, given, measured, failures, cut_short)
+    _report(app, what, given, measured, failures, cut_short, is_temporary=plan is not None)
     if cut_short is not None:
         raise cut_short  # what there is has been said: this adds the reason, and the exit code
     for failure in failures:
@@ -248,13 +249,15 @@ def _report(
     curves: Sequence[Curve],
     failures: Sequence[str],
     cut_short: BaseException | None,
+    *,
+    is_temporary: bool,
 ) -> None:
     """Show the plot and the knees, and write the files. A sweep that has completed nothing replaces no file."""
     from zcluster.bench.plot import to_svg, to_text
     from zcluster.bench.report import shared_settings, subject
     from zcluster.bench.sweep import curves_to_json, summary_lines
 
-    encoded = curves_to_json(curves)
+    encoded = curves_to_json(curves) | report_other_work(app, is_temporary)
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
     elif not all(curve.steps[-1].operations for curve in curves):

@@ -35,15 +35,19 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zcluster.LocalClus
         yield cluster
 
 
-def test_bench_removes_its_keys_and_no_others(own: zcluster.LocalCluster) -> None:
+@pytest.mark.parametrize("in_processes", [False, True])
+def test_bench_removes_its_keys_and_no_others(own: zcluster.LocalCluster, in_processes: bool) -> None:
     with own.connect() as client:
         before = client.kv.revision()
-        run_kv(client, Load(duration_s=0.2, warmup_s=0), KvWork(key_space=3, read_ratio=0.5))
+        run_kv(client, Load(duration_s=0.2, warmup_s=0, in_processes=in_processes), KvWork(key_space=3, read_ratio=0.5))
         assert client.kv.revision() > before
         assert client.kv.list() == DATA
 
 
-@pytest.mark.parametrize(("number", "words"), [(signal.SIGINT, "kv --callers 500"), (signal.SIGTERM, "kv --rate 1")])
+@pytest.mark.parametrize(
+    ("number", "words"),
+    [(signal.SIGINT, "kv --callers 500"), (signal.SIGTERM, "kv --rate 1"), (signal.SIGINT, "kv --processes 4")],
+)
 def test_an_interrupted_bench_removes_its_keys(own: zcluster.LocalCluster, number: int, words: str) -> None:
     arguments = ["-q", "-c", str(own.directory), "bench", *words.split(), "--duration", "10m"]
     command = [sys.executable, "-c", TAKES_CTRL_C, *arguments]

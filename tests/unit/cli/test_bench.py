@@ -92,6 +92,30 @@ def test_options_become_the_load_and_the_work(run: Run, bench: FakeBench) -> Non
     assert bench.calls[1] == ("tasks", Load())
 
 
+def test_processes_become_the_callers(run: Run, bench: FakeBench) -> None:
+    assert "4 callers, each in its own process" in run("bench", "kv", "--processes", "4").stdout
+    assert bench.calls == [("kv", Load(callers=4, in_processes=True), KvWork())]
+
+
+@pytest.mark.parametrize("words", ["0", "257", "4 --callers 16", "4 --rate 10", "4 --engine raft --failover"])
+def test_impossible_loads_of_processes_are_refused(run: Run, bench: FakeBench, words: str) -> None:
+    assert run("bench", "kv", "--processes", *words.split()).exit_code == 2
+    assert bench.calls == []
+
+
+@pytest.mark.parametrize(("cores", "is_busy"), [(None, False), (0.05, False), (500.0, True)])
+def test_a_busy_machine_is_reported_and_saved(
+    run: Run, bench: FakeBench, monkeypatch: pytest.MonkeyPatch, cores: float | None, is_busy: bool
+) -> None:
+    monkeypatch.setattr("zcluster.bench.other_work.OtherWork.cores", lambda *_: cores)
+    for words in ("kv -o a.json", "tasks", "compare a.json a.json"):
+        done = run("bench", *words.split(), "--json")
+        assert done.exit_code == 0
+        assert json.loads(done.stdout)["machine_busy"] == is_busy
+        assert ("machine was busy" in done.stderr) == is_busy
+    assert json.loads(Path("a.json").read_text())["other_cpu"] == cores
+
+
 def test_table_on_stdout_progress_on_stderr(run: Run, bench: FakeBench) -> None:
     done = run("bench", "kv")
     assert done.stdout.startswith("raft n=3 · durability fsync")

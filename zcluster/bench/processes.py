@@ -1,0 +1,211 @@
+"""A closed loop of many processes with one blocking caller each, as in a web server.
+
+    this process --starts--> a launcher, which imports the client once --forks--> the callers
+
+Each caller has a pipe to this process. It reports that it is ready, gets the common start time, and then sends its
+latencies once a second. It ends when it finds the pipe closed, so none outlives a run that was killed. The callers
+have a session of their own: Ctrl-C reaches only this process, which lets their last requests finish.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import time
+from array import array
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from multiprocessing.connection import Connection, Pipe
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zcluster.bench.loops import ANSWER_S, DRAIN_S, PAUSE_AFTER_ERROR_S, Load, OnProgress, Result, RunState
+from zcluster.errors import Error
+
+CLIENT_MODULES: Final = ("zcluster.api", "zcluster.client.kv.blocking", "zcluster.client.kv.cluster")
+"""The `modules` of a caller that uses zcluster's store."""
+_INTERVAL_NS: Final = 1_000_000_000
+
+Call = Callable[[], object]
+
+
+class Caller(NamedTuple):
+    """What each process does.
+
+    Attributes:
+        connect: takes the number of the process, from 0, and provides the call to repeat. It must be picklable.
+        modules: those that `connect` needs. They are imported once for all processes.
+    """
+
+    connect: Callable[[int], AbstractContextManager[Call]]
+    modules: Sequence[str] = ()
+
+
+class _Schedule(NamedTuple):
+    """Times of `perf_counter_ns`, which all processes share. The warm-up lasts from `started` to `begin`."""
+
+    started: int
+    begin: int
+    end: int
+
+    def interval_ends(self) -> Iterator[int]:
+        for first, last in ((self.started, self.begin), (self.begin, self.end)):
+            yield from range(first + _INTERVAL_NS, last, _INTERVAL_NS)
+            yield last
+
+
+class _Interval(NamedTuple):
+    """The requests that one caller has begun in one interval."""
+
+    latencies_ns: array[int]
+    errors: Counter[str]
+    processor_s: float
+    finished_ns: int
+
+
+class _Failure(NamedTuple):
+    reason: str
+
+
+def run_processes(
+    kind: str, load: Load, caller: Caller, settings: dict[str, Any], on_progress: OnProgress | None = None
+) -> Result:
+    """Run `caller` in `load.callers` processes. The warm-up begins when all of them have connected.
+
+    Raises:
+        Error: A process died, hung or raised anything but a failed request. The others alone would be another load.
+    """
+    with _launched(caller, load.check().callers) as pipes:
+        for pipe in pipes:
+            _receive(pipe)
+        run = RunState(load)
+        schedule = _Schedule(run.started, run.begin, run.end)
+        for pipe in pipes:
+            with suppress(ConnectionError):  # `_receive` reports it
+                pipe.send(schedule)
+        processor_s = 0.0
+        finished_ns = run.end
+        for interval_end in schedule.interval_ends():
+            intervals: list[_Interval] = [_receive(pipe) for pipe in pipes]
+            if interval_end <= run.begin:
+                continue
+            for interval in intervals:
+                run.latency.samples.extend(interval.latencies_ns)
+                run.errors.update(interval.errors)
+                processor_s += interval.processor_s
+                finished_ns = max(finished_ns, interval.finished_ns)
+            if on_progress is not None:
+                on_progress(run.progress(interval_end))
+            run.latency.bound(len(run.latency))
+    seconds = (finished_ns - run.begin) / 1e9
+    return msgspec.structs.replace(run.result(kind, settings), seconds=seconds, generator_cpu=processor_s / seconds)
+
+
+def _receive(pipe: Connection) -> Any:
+    """Return a caller's next message, or raise `Error` if the caller has failed."""
+    try:
+        message = pipe.recv() if pipe.poll(ANSWER_S) else _Failure(f"did not answer for {ANSWER_S:g} s")
+    except (EOFError, OSError):
+        message = _Failure("died")
+    if isinstance(message, _Failure):
+        raise Error(
+            f"a calling process {message.reason}, so this run has no result; "
+            "measure again, with fewer processes if the machine is short of memory"
+        )
+    return message
+
+
+@contextmanager
+def _launched(caller: Caller, count: int) -> Iterator[list[Connection]]:
+    """Start the callers and provide a pipe to each. They end with the block."""
+    pipes = []
+    descriptors = []
+    with ExitStack() as their_ends:
+        for _ in range(count):
+            ours, theirs = Pipe()
+            pipes.append(ours)
+            descriptors.append(their_ends.enter_context(theirs).fileno())
+        program = f"from {__name__} import _launch; _launch()"
+        launcher = subprocess.Popen(
+            [sys.executable, "-P", "-c", program, pickle.dumps(caller).hex(), *map(str, descriptors)],
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            pass_fds=descriptors,
+            start_new_session=True,
+        )
+    try:
+        yield pipes
+    finally:
+        try:
+            for pipe in pipes:
+                pipe.close()
+            with suppress(subprocess.TimeoutExpired):
+                launcher.wait(DRAIN_S)
+        finally:
+            if launcher.returncode != 0:
+                with suppress(ProcessLookupError):
+                    os.killpg(launcher.pid, signal.SIGKILL)
+                launcher.wait()
+
+
+def _launch() -> None:
+    """Be the launcher: fork a caller for each pipe on the command line, and wait for all of them."""
+    caller: Caller = pickle.loads(bytes.fromhex(sys.argv[1]))
+    pipes = [Connection(int(descriptor)) for descriptor in sys.argv[2:]]
+    for module in caller.modules:
+        importlib.import_module(module)
+    children = []
+    for number, pipe in enumerate(pipes):
+        with pipe, _reporting_failure(pipe):
+            pid = os.fork()
+            if pid == 0:
+                try:
+                    for other in pipes[number + 1 :]:
+                        other.close()
+                    _run_caller(caller, number, pipe)
+                finally:
+                    os._exit(0)
+            children.append(pid)
+    for pid in children:
+        os.waitpid(pid, 0)
+
+
+@contextmanager
+def _reporting_failure(pipe: Connection) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        with suppress(ConnectionError):  # the run is over
+            pipe.send(_Failure(f"failed ({type(error).__name__}: {error})"))
+
+
+def _run_caller(caller: Caller, number: int, pipe: Connection) -> None:
+    with _reporting_failure(pipe), caller.connect(number) as call:
+        pipe.send("ready")
+        schedule: _Schedule = pipe.recv()
+        for interval_end in schedule.interval_ends():
+            pipe.send(_call_until(call, interval_end))
+        pipe.poll(None)  # exiting now would take the processor from the last requests of the others
+
+
+def _call_until(call: Call, end_ns: int) -> _Interval:
+    now = time.perf_counter_ns
+    latencies_ns = array("q")
+    errors: Counter[str] = Counter()
+    processor_before_s = time.process_time()
+    while (start := now()) < end_ns:
+        try:
+            call()
+        except Error as error:
+            errors[type(error).__name__] += 1
+            time.sleep(PAUSE_AFTER_ERROR_S)
+        else:
+            latencies_ns.append(now() - start)
+    return _Interval(latencies_ns, errors, time.process_time() - processor_before_s, now())
