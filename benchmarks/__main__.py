@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import calendar
 import compileall
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,7 +19,8 @@ import msgspec
 from benchmarks import isolation, peers, python_build, report, scorecard
 from benchmarks.common import facts, say, say_table, verdict
 from benchmarks.isolation import ROOT, Failed, TooSlow
-from benchmarks.scorecard import OWN, Experiment, Figures, Outcome, Results, Run, cell, middle
+from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Outcome, Results, Run, cell, middle
+from zcluster.bench.other_work import OtherWork, busy_warning
 
 LOGS = ROOT / "build" / "benchmarks"
 UNFINISHED = LOGS / "unfinished.json"
@@ -29,6 +31,8 @@ TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 MAIN = "targets"
 LIMIT_S = 90
 """For one round of one system. The longest take about 35 s."""
+LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py")
+"""The files of zcluster/bench that a baseline gets from this checkout, so that both are measured in the same way."""
 NOT_OPTIMIZED = (
     "NOTE: this Python is not known to be an optimized build, so zcluster and the Python peers may be slower than they "
     "are for most users. Name Debian's, conda-forge's or uv's build with --python PATH. Without that option, "
@@ -48,11 +52,16 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
     add(
         "--only", nargs="+", metavar="NAME", help=f"these scenarios or experiments; `{MAIN}`: those of the main targets"
     )
-    add("--publish", action="store_true", help="with --only: replace these figures on the page, which then says so")
     add("--resume", action="store_true", help="measure what the last whole run lacks, and write the page")
     add("--baseline", metavar="COMMIT", help="alternate with the zcluster of this commit, and list what became slower")
+    add("--compare", nargs="+", metavar="NAME", help="run the baseline only in these experiments, on 1 and 3 nodes")
     add("--python", metavar="PATH", help="run zcluster and the Python peers on this interpreter")  # see bin/benchmarks
-    add("--minutes", type=float, default=float("inf"), help="start no experiment after this time")
+    add(
+        "--minutes",
+        type=float,
+        default=float("inf"),
+        help="after this time, run only the first round of each experiment",
+    )
     add("--systems", nargs="+", choices=systems, metavar="SYSTEM", help="only these systems; does not write the page")
     add("--rounds", type=int, help="this many rounds of every experiment; does not write the page")
     add("--quick", action="store_true", help="one short round, to see that it works; does not write the page")
@@ -63,12 +72,13 @@ def parse(experiments: dict[str, Experiment]) -> argparse.Namespace:
     if options.json and not options.json.parent.is_dir():
         parser.error(f"--json: there is no directory {options.json.parent}")
     is_trial = options.quick or options.rounds or options.systems
-    if is_trial and (options.publish or options.resume):
-        parser.error(
-            "figures of --quick, --rounds and --systems do not go on the page; leave out --publish and --resume"
-        )
-    options.publish = not is_trial and (options.publish or options.resume or not options.only)
-    options.is_whole = options.publish and (options.resume or not options.only)
+    if is_trial and options.resume:
+        parser.error("figures of --quick, --rounds and --systems do not go on the page; leave out --resume")
+    if options.compare and not options.baseline:
+        parser.error("--compare needs --baseline")
+    if unknown := set(options.compare or ()).difference(experiments):
+        parser.error(f"--compare: no experiment is named {min(unknown)!r}; --list shows them")
+    options.is_whole = not is_trial and (options.resume or not options.only)
     return options
 
 
@@ -116,15 +126,13 @@ def resume(run: Run) -> tuple[Run, Results]:
     earlier = report.load(UNFINISHED) if UNFINISHED.exists() else {}
     if not earlier:
         raise Refused("this checkout has no unfinished run; leave out --resume")
-    last = report.usual_run(earlier)
+    last = report.run_of(earlier)
     if time.time() - calendar.timegm(time.strptime(last.started, TIME_FORMAT)) > RESUME_HOURS * 3600:
-        raise Refused(
-            f"the last run began over {RESUME_HOURS} hours ago; start a whole run, or use --only NAME --publish"
-        )
+        raise Refused(f"the last run began over {RESUME_HOURS} hours ago; start a whole run")
     if not run.source or msgspec.structs.replace(last, started=run.started, commit=run.commit) != run:
         raise Refused(
             "the last run had another zcluster, machine, Python or peer, or zcluster/ has uncommitted changes; "
-            "start a whole run, or use --only NAME --publish"
+            "start a whole run"
         )
     return last, earlier
 
@@ -138,6 +146,8 @@ def extract(commit: str, directory: Path) -> Path:
     git("archive", f"--output={directory}.tar", tree, "zcluster")
     if subprocess.run(["tar", "-xf", f"{directory}.tar", "-C", directory], capture_output=True, check=False).returncode:
         raise Refused(f"--baseline: commit {commit!r} has no package zcluster")
+    for name in LOAD_GENERATOR:
+        shutil.copy(ROOT / "zcluster" / "bench" / name, directory / "zcluster" / "bench")
     return directory
 
 
@@ -148,6 +158,8 @@ class Runner:
     run: Run
     inputs: Path
     baseline: Path | None
+    compared: list[str] | None = None
+    minutes: float = float("inf")
     began: float = field(default_factory=time.monotonic)
 
     @property
@@ -161,9 +173,12 @@ class Runner:
             (system, checkout)
             for system in experiment.systems
             for checkout in outcomes
-            if checkout == ROOT or (checkout and system.startswith(OWN))
+            if checkout == ROOT or (checkout and self._is_compared(name, system))
         ]
         for number in range(experiment.rounds):
+            if number and time.monotonic() - self.began > self.minutes * 60:
+                say(f"  The time is up after {number} of {experiment.rounds} rounds.")
+                break
             for system, checkout in reversed(turns) if number % 2 else turns:
                 outcome = outcomes[checkout]
                 if system in outcome.failures or (number and system in experiment.once):
@@ -179,6 +194,11 @@ class Runner:
                 finally:
                     show_progress("")
         return outcomes[ROOT], outcomes[self.baseline]
+
+    def _is_compared(self, name: str, system: str) -> bool:
+        if self.compared is None:
+            return system.startswith(OWN)
+        return name in self.compared and system in (OWN, ONE_NODE)
 
     def _measure(self, name: str, system: str, checkout: Path) -> Figures:
         """Try twice, because a port may have been taken. Raises: Failed."""
@@ -220,19 +240,26 @@ def say_outcome(experiment: Experiment, outcome: Outcome, baseline: Outcome) -> 
             judged = verdict(reached, target.bound, target.at_most)
             mark = "*" if target.main else "-"
             say(f"  {mark} {target.name}: {target.figure[1]} {reached:,.2f}{reference}, {judged}")
+    for title, by_system in baseline.measured.items():
+        for system in by_system:
+            now, before = middle(outcome.measured, title, system), middle(baseline.measured, title, system)
+            if now and before:
+                say(f"  = {title}: {system} {now / before:.2f} x baseline")
     say(*(f"  FAILED: {system}: {reason} (see {LOGS})" for system, reason in outcome.failures.items()))
     say(*(f"  the baseline cannot run {system}: {reason}" for system, reason in baseline.failures.items()), "")
 
 
 def run_all(runner: Runner, chosen: dict[str, Experiment], results: Results, options: argparse.Namespace) -> None:
-    """Add the outcomes to `results`."""
+    """Add the outcomes to `results`. The rounds that --minutes can best leave out come last."""
     slower, uncompared = [], []
-    for number, (name, experiment) in enumerate(chosen.items(), 1):
-        if time.monotonic() - runner.began > options.minutes * 60:
-            say("The time is up.")
-            break
+    order = sorted(chosen, key=lambda name: (chosen[name].rounds > 1, name not in (options.compare or ())))
+    for number, name in enumerate(order, 1):
+        experiment = chosen[name]
         say(f"[{runner.clock}] {number}/{len(chosen)} {name}")
+        other_work = OtherWork()
         results[name], baseline = runner.alternate(name, experiment)
+        if warning := busy_warning(other_work.cores()):
+            say(f"  WARNING: {warning}")
         if options.is_whole:
             report.write_files({UNFINISHED: report.encode(results)})
         say_outcome(experiment, results[name], baseline)
@@ -263,8 +290,6 @@ def main() -> int:
     if options.resume:
         run, results = resume(run)
         chosen = chosen if options.only else lacking(chosen, results)
-    elif options.publish and options.only:
-        results = report.load()
     systems = {system for each in chosen.values() for system in each.systems}
     if packages := peers.missing(systems):
         raise Refused(f"some peers are missing. As root on Debian or Ubuntu: apt-get install {' '.join(packages)}")
@@ -276,11 +301,11 @@ def main() -> int:
         peers.build(systems)
         for checkout in filter(None, (ROOT, baseline)):
             compileall.compile_dir(checkout / "zcluster", quiet=2)
-        runner = Runner(run, Path(scratch), baseline)
+        runner = Runner(run, Path(scratch), baseline, options.compare, options.minutes)
         run_all(runner, chosen, results, options)
     if options.json:
         report.write_files({options.json: report.encode(results)})
-    if options.publish and results:
+    if options.is_whole and results:
         report.publish(results)
         say(f"Wrote {report.PAGE}, its chart and the README's headlines.")
     if missing := lacking(chosen, results):

@@ -152,7 +152,7 @@ EXPERIMENTS = {
     "backlog": Experiment(
         backlog, (*HOSTS, jobs.CELERY), rounds=2, targets=[beside(BACKLOG, jobs.CELERY, 1, system) for system in HOSTS]
     ),
-    "sharing": Experiment(sharing, tuple(HOSTS), rounds=2, targets=[beside(NAPS, ONE_HOST, 1.8, TWO_HOSTS)]),
+    "sharing": Experiment(sharing, tuple(HOSTS), rounds=1, targets=[beside(NAPS, ONE_HOST, 1.8, TWO_HOSTS)]),
     "loss": Experiment(
         loss,
         (TWO_HOSTS,),

@@ -29,7 +29,7 @@ def picture(measured: Measured) -> str:
     for number, (operation, titles) in enumerate((("put", PUTS), ("get", GETS))):
         left = LEFT + number * (EACH + 90)
         across = Scale(CALLERS[0], CALLERS[-1], left, left + EACH)
-        parts.append(text(left, TOP - 16, f"{operation}s per second, by callers"))
+        parts.append(text(left, TOP - 16, f"{operation}s per second, by callers in one process"))
         for mark in marks:
             parts.append(f'<line x1="{left}" x2="{left + EACH}" y1="{up(mark):.1f}" y2="{up(mark):.1f}"/>')
             parts.append(text(left - 6, up(mark) + 4, f"{mark:,.0f}", anchor="end"))

@@ -184,7 +184,6 @@ EXPERIMENTS = {
     "one": Experiment(
         one_caller,
         (ONE_NODE, REDIS, OWN, HUEY, CELERY),
-        rounds=5,
         once=(CELERY,),
         targets=[beside(ONE_CALLER, REDIS, 1.1, ONE_NODE, main=True)],
     ),

@@ -17,6 +17,7 @@ from typing import Any
 import zcluster
 from benchmarks.scorecard import ONE_NODE, OWN, PAXOS
 from zcluster.bench.loops import Load, Result, run_blocking, run_load
+from zcluster.bench.processes import Caller, run_processes
 
 FIVE_NODES, SEVEN_NODES = "zcluster-5", "zcluster-7"
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -94,6 +95,12 @@ def one_caller(call: Callable[[], object], seconds: float) -> Result:
 def many_callers(call: Callable[[], Awaitable[object]], callers: int, seconds: float) -> Result:
     """Repeat a call in each of `callers` coroutines, after a warm-up."""
     return checked(run_load("call", Load(callers=callers, duration_s=seconds, warmup_s=seconds / 5), call, {}))
+
+
+def many_processes(caller: Caller, processes: int, seconds: float) -> Result:
+    """Repeat a blocking call in each of `processes` processes, after a warm-up."""
+    load = Load(callers=processes, duration_s=seconds, warmup_s=seconds / 4, in_processes=True)
+    return checked(run_processes("call", load, caller, {}))
 
 
 def rate(call: Callable[[], object], seconds: float) -> float:

@@ -7,7 +7,6 @@ After changing a table's layout, write them again with `python -m benchmarks.rep
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -55,8 +54,13 @@ NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
 TABLES = {
+    "processes": Table(
+        ["store.processes"],
+        NODES | {ETCD: "etcd", REDIS: "Redis"},
+        [*store.PROCESS_PUTS.values(), *store.PROCESS_PUT_TIME.values(), *store.PROCESS_PUT_P99.values()],
+    ),
     "store": Table(
-        ["store"],
+        ["store.one", "store.many", "store.callers", "store.gets", "store.values"],
         NODES | {ETCD: "etcd", REDIS: "Redis"},
         [
             *(store.PUT_TIME[1], *store.PUTS.values(), store.PUT_TIME[256]),
@@ -123,7 +127,7 @@ def write_files(texts: Mapping[Path, str]) -> None:
 
 
 def publish(results: Results) -> None:
-    """Raises: ValueError, for the results of a quick run."""
+    """Raises: ValueError, for the results of a quick run or of several runs."""
     if any(outcome.run.quick for outcome in results.values()):
         raise ValueError("the figures of a quick run mean nothing, and do not go on the page")
     pages = {path: page(path.read_text(encoding="utf-8"), results) for path in (PAGE, README)}
@@ -131,9 +135,12 @@ def publish(results: Results) -> None:
 
 
 # -- which run the figures are from -----------------------------------------------------------------------------------
-def usual_run(results: Results) -> Run:
-    """Return the run that has the most experiments."""
-    return Counter(outcome.run for outcome in results.values()).most_common(1)[0][0]
+def run_of(results: Results) -> Run:
+    """Raises: ValueError, unless all results are from one run."""
+    runs = {outcome.run for outcome in results.values()}
+    if len(runs) != 1:
+        raise ValueError(f"the page shows one run, but these results are from {len(runs)}")
+    return runs.pop()
 
 
 def describe(run: Run) -> str:
@@ -144,21 +151,17 @@ def describe(run: Run) -> str:
 def conditions(results: Results) -> str:
     if not results:
         return "No run has been published yet."
-    run = usual_run(results)
+    run = run_of(results)
     return f"**The run:** {describe(run)}.\n\n**The peers:** {run.peers}."
 
 
 def remarks(names: Sequence[str], systems: Iterable[str], results: Results) -> list[str]:
-    """Say what is missing from these experiments, and which of them are from another run."""
+    """Say what is missing from these experiments."""
     found = []
     for name in names:
         if name not in results:
             found.append(f"Experiment {name} was not measured.")
             continue
-        run, usual = results[name].run, usual_run(results)
-        if run != usual:
-            peers = "" if run.peers == usual.peers else f", {run.peers}"
-            found.append(f"Experiment {name} is from another run: {describe(run)}{peers}.")
         found += [f"Experiment {name} failed for {system}." for system in results[name].failures if system in systems]
     return found
 
@@ -205,21 +208,35 @@ def figures(table: Table, results: Results) -> str:
     return markdown(rows, [command, *remarks(names, table.columns, results)])
 
 
+def rounded(rate: float) -> str:
+    """Format a rate with two significant digits."""
+    return f"{float(f'{rate:.2g}'):,.0f}"
+
+
 def headlines(results: Results) -> str:
-    """Return the README's paragraph. It takes figures from the page's usual run only."""
+    """Return the README's paragraph, with a sentence for each main figure that was measured."""
     link = "[Performance](docs/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
-    measured = merged([name for name in results if results[name].run == usual_run(results)], results)
-    forms = {
-        store.PUTS[256]: lambda rate: f"{float(f'{rate:.2g}'):,.0f} writes per second from 256 callers on three nodes",
-        failover.OUTAGE: "{:,.0f} ms without service when the leader is killed".format,
-        tasks.ROUND_TRIP: "{:,.0f} µs for the round trip of a task".format,
-    }
-    parts = [form(value) for title, form in forms.items() if (value := middle(measured, title, OWN))]
-    if not parts:
+    measured = merged(results, results)
+    systems = {OWN: "on three nodes", ONE_NODE: "on one node", ETCD: "on etcd", REDIS: "on a single Redis"}
+    rates = []
+    for system, place in systems.items():
+        if rate := middle(measured, store.PROCESS_PUTS[16], system):
+            rates.append(f"{rounded(rate)} {place}")
+    sentences = []
+    if rates:
+        sentences.append(f"Writes per second from 16 Python processes, as in a web server: {', '.join(rates)}.")
+    if rate := middle(measured, store.PUTS[256], OWN):
+        sentences.append(
+            f"256 coroutines in one process share messages, and write {rounded(rate)} a second on three nodes."
+        )
+    if outage_ms := middle(measured, failover.OUTAGE, OWN):
+        sentences.append(f"A killed leader interrupts the service for {outage_ms:,.0f} ms.")
+    if round_trip_us := middle(measured, tasks.ROUND_TRIP, OWN):
+        sentences.append(f"The round trip of a task takes {round_trip_us:,.0f} µs.")
+    if not sentences:
         return link
-    cores = usual_run(results).machine.partition(" of ")[0]
-    listed = ", and\n".join(filter(None, [",\n".join(parts[:-1]), parts[-1]]))
-    return f"**Performance** on {cores}, with every write synced to disk:\n{listed}.\n{link}"
+    cores = run_of(results).machine.partition(" of ")[0]
+    return "\n".join([f"**Performance** on {cores}, with every write synced to disk.", *sentences, link])
 
 
 def block(name: str, results: Results) -> str:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 import msgspec
 
 SCENARIOS = (
-    *("store", "cached_reads", "streams", "jobs", "tasks", "map_reduce", "startup", "failover"),
-    *("coordination", "costs", "recovery", "backup", "pipelines", "services", "gateway", "adapters"),
+    *("store", "backup", "tasks", "cached_reads", "streams", "jobs", "map_reduce", "startup", "failover"),
+    *("coordination", "costs", "recovery", "pipelines", "services", "gateway", "adapters"),
 )
 """The modules that have `EXPERIMENTS`."""
 OWN, ONE_NODE, PAXOS = "zcluster", "zcluster-1", "zcluster-paxos"

@@ -1,9 +1,13 @@
 """Durable puts and linearizable gets, beside etcd and Redis.
 
-All systems sync every write, and get values of 256 B for 10,000 random keys. etcd's load comes from a compiled
-generator with eight connections to the leader, its fastest setup here. Redis is one server on a Unix socket: many
-callers are its own redis-benchmark, and one caller is redis-py. zcluster's one caller is its blocking client, and
-many callers are coroutines in one process.
+All systems sync every write, and get values of 256 B for 10,000 random keys. Redis is one server on a Unix socket.
+
+In `processes`, every process has one blocking Python client: zcluster's, redis-py with hiredis, or etcd-sdk-python.
+That one speaks gRPC, not etcd's slower JSON, and is connected to the leader, which saves etcd a hop.
+
+In the other experiments, etcd's load comes from a compiled generator with eight connections to the leader, its fastest
+setup here. Many callers of Redis are its own redis-benchmark, and one caller is redis-py. zcluster's one caller is its
+blocking client, and many callers are coroutines in one process.
 """
 
 from __future__ import annotations
@@ -11,17 +15,22 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from benchmarks import loads
+from benchmarks.callers import etcd_puts, own_puts, redis_puts
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES, own_cluster
 from benchmarks.peers import etcd, redis
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, REDIS, Experiment, Figures, beside, measure_one
 from zcluster.bench.loops import Result
+from zcluster.bench.processes import CLIENT_MODULES, Caller
 from zcluster.bench.workload import KvWork
 
 WORK = KvWork(value_size=256, key_space=10_000)
 CALLERS = (1, 64, 256, 1_000)
+PROCESSES = (4, 16, 64)
 REDIS_PUTS_PER_S = 40_000
 """Its generator takes a number of operations, not a time."""
 LARGE_BYTES, LARGE_KEYS = 64 << 10, 3_815  # 250 MB
@@ -33,6 +42,9 @@ def _titles(form: str) -> dict[int, str]:
 
 PUTS, GETS = _titles("puts per second, {}"), _titles("gets per second, {}")
 PUT_TIME, GET_TIME = _titles("time of a put, {}, µs"), _titles("time of a get, {}, µs")
+PROCESS_PUTS = {count: f"puts per second, {count} processes" for count in PROCESSES}
+PROCESS_PUT_TIME = {count: f"time of a put, {count} processes, µs" for count in PROCESSES}
+PROCESS_PUT_P99 = {count: f"p99 of puts, {count} processes, µs" for count in PROCESSES}
 MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
 LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
 LARGE_MEMORY = "peak memory of a replica under those puts, with up to 250 MB of state, MB"
@@ -98,6 +110,31 @@ def measure(system: str, all_callers: tuple[int, ...], seconds: float, is_get: b
     return figures
 
 
+@contextmanager
+def python_caller(system: str) -> Iterator[Caller]:
+    """Start a system, and provide the caller of its Python client."""
+    if system == ETCD:
+        with etcd.EtcdCluster() as members:
+            yield Caller(partial(etcd_puts, members.leader().client_url), ["pyetcd"])
+    elif system == REDIS:
+        with redis.RedisServer() as server:
+            yield Caller(partial(redis_puts, server.socket), ["redis"])
+    else:
+        with own_cluster(system) as (cluster, _):
+            yield Caller(partial(own_puts, cluster.directory), CLIENT_MODULES)
+
+
+def processes(system: str, scale: float) -> Figures:
+    figures: Figures = {}
+    with python_caller(system) as caller:
+        for count in PROCESSES:
+            result = loads.many_processes(caller, count, 1.6 * scale)
+            figures[PROCESS_PUTS[count]] = result.throughput_per_s
+            figures[PROCESS_PUT_TIME[count]] = result.latency.p50
+            figures[PROCESS_PUT_P99[count]] = result.latency.p99
+    return figures
+
+
 def large_values(system: str, scale: float) -> Figures:
     names = itertools.cycle([f"key/{number}" for number in range(LARGE_KEYS)])
     medium, large = os.urandom(4 << 10), os.urandom(LARGE_BYTES)
@@ -113,14 +150,19 @@ def large_values(system: str, scale: float) -> Figures:
 
 
 EXPERIMENTS = {
+    "processes": Experiment(
+        processes,
+        (OWN, ETCD, ONE_NODE, REDIS),
+        targets=[beside(title, ETCD, 1, main=True) for title in PROCESS_PUTS.values()],
+    ),
     "one": Experiment(
-        lambda system, scale: measure(system, (1,), 1.6 * scale),
+        lambda system, scale: measure(system, (1,), scale),
         (OWN, ETCD, ONE_NODE, REDIS, PAXOS),
         rounds=5,
         targets=[beside(PUT_TIME[1], ETCD, 0.75, main=True), beside(PUT_TIME[1], REDIS, 1.1, ONE_NODE, main=True)],
     ),
     "many": Experiment(
-        lambda system, scale: measure(system, (256,), 5 * scale),
+        lambda system, scale: measure(system, (256,), 3 * scale),
         (OWN, ETCD, REDIS, ONE_NODE, PAXOS, FIVE_NODES, SEVEN_NODES),
         once=(FIVE_NODES, SEVEN_NODES),
         targets=[

@@ -190,7 +190,7 @@ def objects(name: str, scale: float) -> Figures:
 SYSTEMS = (OWN, REDIS, ONE_NODE, JETSTREAM)
 EXPERIMENTS = {
     "one": Experiment(
-        one_caller, SYSTEMS, rounds=5, once=(JETSTREAM,), targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]
+        one_caller, SYSTEMS, once=(JETSTREAM,), targets=[beside(SINGLY, REDIS, 1.1, ONE_NODE, main=True)]
     ),
     "small": Experiment(
         partial(on_fresh_system, small_records, 2),

@@ -8,7 +8,7 @@ from importlib.metadata import version
 
 from benchmarks.peers import etcd, nats, redis
 
-_PYTHON_PEERS = ("redis", "hiredis", "huey", "celery", "arq", "dask", "ray", "joblib")
+_PYTHON_PEERS = ("etcd-sdk-python", "redis", "hiredis", "huey", "celery", "arq", "dask", "ray", "joblib")
 _TITLES = {"redis": "redis-py", "celery": "Celery", "dask": "Dask", "ray": "Ray"}
 
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import cached_reads, python_build, report, store, tasks
-from benchmarks.__main__ import say_outcome
+from benchmarks.__main__ import Runner, say_outcome
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, REDIS, Outcome, Results, Run, all_experiments, slower
 
 RUN = Run("2031-01-02 03:04:05 UTC", "1234abcd", "tree", "2 cores of Abacus, Linux", "3.11.0", "etcd 3")
@@ -74,21 +74,46 @@ def test_page_names_its_run_once_and_says_what_is_missing(results: Results, page
     report.publish(results)
 
     page = report.PAGE.read_text()
-    assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine, "another run")] == [1, 1, 1, 0]
+    assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine)] == [1, 1, 1]
     assert "Experiment store.many failed for Redis." in page and "Experiment jobs.one was not measured." in page
-    assert "41,000 writes per second" in report.README.read_text()
+    assert "write 41,000 a second" in report.README.read_text()
     assert len(ElementTree.parse(report.PICTURE).findall("{*}polyline")) == 2
     assert report.load(report.RESULTS) == results
     assert report.page(page, report.load(report.RESULTS)) == page
 
 
-def test_figures_of_another_run_are_marked_and_stay_out_of_the_headlines(results: Results) -> None:
-    assert "150 µs" in report.block("headlines", results)
-    results["tasks.submits"].run = replace(RUN, started="2032-01-01 00:00:00 UTC", source="")
+def test_figures_of_two_runs_are_not_published(results: Results, pages: Path) -> None:
+    before = contents(pages)
+    results["tasks.submits"].run = replace(RUN, started="2032-01-01 00:00:00 UTC")
+    with pytest.raises(ValueError, match="one run"):
+        report.publish(results)
+    assert contents(pages) == before
 
-    remark = "tasks.submits is from another run: 2032-01-01 00:00:00 UTC, commit `1234abcd` with uncommitted changes"
-    assert [name for name in report.TABLES if remark in report.block(name, results)] == ["tasks"]
-    assert "150 µs" not in report.block("headlines", results)
+
+def test_pages_show_the_stored_results() -> None:
+    for path in (report.PAGE, report.README):
+        assert path.read_text() == report.page(path.read_text(), report.load()), "run: python -m benchmarks.report"
+
+
+def test_headlines_begin_with_processes_and_name_a_faster_peer(results: Results) -> None:
+    results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: {OWN: [3_333.0], REDIS: [10_900.0]}})
+    headlines = report.headlines(results)
+    assert headlines.index("3,300 on three nodes, 11,000 on a single Redis") < headlines.index("coroutines")
+
+
+@pytest.mark.parametrize(("minutes", "rounds"), [(60, 5), (0, 1)])
+def test_every_system_gets_the_same_rounds_in_the_time_given(
+    minutes: float, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("benchmarks.isolation.measure", lambda *_: {PUT_TIME: 1.0})
+    runner = Runner(RUN, tmp_path, baseline=tmp_path, compared=["store.one"], minutes=minutes)
+    experiment = store.EXPERIMENTS["one"]
+
+    outcome, baseline = runner.alternate("store.one", experiment)
+    assert outcome.measured[PUT_TIME] == {system: [1.0] * rounds for system in experiment.systems}
+    assert baseline.measured[PUT_TIME] == {OWN: [1.0] * rounds, ONE_NODE: [1.0] * rounds}
+    _, baseline = runner.alternate("store.many", store.EXPERIMENTS["many"])
+    assert baseline.measured == {}
 
 
 def test_quick_results_are_not_published(results: Results, pages: Path) -> None:
