@@ -49,7 +49,7 @@ def test_site_readme_and_contents_have_the_same_order() -> None:
 
 def test_layer_table_is_current(docs: ModuleType) -> None:
     page = docs.ARCHITECTURE.read_text()
-    assert "> platform > guest > errors " in page
+    assert "> release > platform > guest > " in page
     assert docs.with_layer_table(page) == page, "run: bin/docs tables"
 
 

@@ -8,6 +8,8 @@ The other files:
     main            the command group, global options, errors and exit codes; completion, version, help
     shared/         the parts that are not commands: output, argument types, settings, suggestions
     up_foreground   up --foreground
+    up_data         up --kv, --streams and --own-data
+    trend           jobs trend and streams trend
     lock_processes  the process tree of the command that `lock` runs
     jobs_controls   the sub-commands of `jobs` for queues and schedules (`jobs run` is in `deploy`)
     bench_sweep     bench sweep; `bench_shared` has what it shares with `bench`

@@ -4,11 +4,11 @@
     Semaphore, Election          for threads; granted in order of arrival
     AsyncLock and so on          the same for the tasks of event loops
     Dict                         a dictionary that all clients share
-    services                     implements `client.register` and `client.services`
+    services, services_aio       `client.register` and `client.services`
 
 Everything here uses only a client's `kv`. The parts of a lock, from the store upward: `queue` (the keys and their
 order), `line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (held locks and their guard),
-`claims` (the caller's own turn), and `locks` and `aio` (the public classes).
+`claims` (the caller's own turn), `any_thread` (a turn that threads share), and `locks` and `aio` (the public classes).
 
 Other packages use `steps` too, to write a call once for threads and event loops. The rest: `owners` (who holds a lock),
 `merging` (pipelines that travel as one), `values` (pickling stored values), `arguments` (checks) and `trend`

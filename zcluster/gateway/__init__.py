@@ -11,6 +11,7 @@ any number of gateways can serve one cluster, and a killed one loses nothing.
     jobs, services
     uploads, forms     the body of a service's call, and the bound on the memory of uploads
     transactions       writes to keys and streams, and the prediction of their results for receipts
+    operations         the conditions and operations of one such write
     batches            one transaction for concurrent puts and appends
     receipts           the stored answers that make `Idempotency-Key` work
     receipt_format     their bytes; needs no extra

@@ -27,8 +27,8 @@ Read in this order:
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `search`,
                   `bulk` (changing many jobs) and `controls` (pauses and stored schedules)
 
-In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `spans`, `event_loop` and `stacks`
-(where a job hung).
+In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `spans`, `event_loop`, `stacks`
+(where a job hung) and `outages` (failures that an absent etcd or NATS caused).
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing`, `difference` and
 `restoring` (arguments and results), `shell_arguments`, `exceptions` and `replay` (their stored forms), `direct` (a call

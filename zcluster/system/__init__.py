@@ -20,6 +20,11 @@
     guests       processes of another user or PID namespace
     processors   the number of processors that a process may use
     entry        a cluster's process's name in `ps`, and what it says when it is wrongly started by hand
+    shared_data  the addresses of etcd and NATS, after `up --kv`
+    setting_changes, settings_watch
+                 how each setting of an existing cluster changes; following those changes
+    receipt_ledger
+                 the room that gateways have reserved for receipts
 
 Used by those that keep processes running (`supervisor`) and by those that act on a cluster (`admin`), both from above.
 Not here: what any process is for.

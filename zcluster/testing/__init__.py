@@ -10,7 +10,7 @@
     recording   the recorded requests and responses, also from other processes, and the history built from them
     ranges      turns paged listings into facts about single keys
     during      faults that last while a block runs
-    report      the report of a failed test
+    report      the report of a failed test; `job_report` adds its jobs
 
 The package combines `LocalCluster`, the faults of `chaos` and the `checker` in a form that suits tests. It does not
 start clusters (`admin`) or check histories (`checker`) itself.

@@ -4,4 +4,5 @@ escaping      users' text, made safe for terminals and pages
 formatting    tables, sizes, counts and durations
 engine_words  Raft's and Paxos's own terms
 notebook      HTML views for notebooks
+addresses     addresses without their passwords
 """

@@ -8,4 +8,5 @@ attempts            which failed requests may be retried (pure)
 updates             combined increments and appends
 leases, watches     lease renewal; the feeds of watches, which `progress` (pure) lets resume
 address, messages   the etcd:// address; the gRPC messages
+usage               how full a node is
 """

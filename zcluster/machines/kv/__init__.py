@@ -10,5 +10,6 @@ state          the data that these share, and the one step that changes a key
 keymap         the map and its snapshot overlay; `key_index` keeps its keys in order
 history        recent changes, for watchers
 quota          the size of the store and its limit
+limits         the other limits that decide results
 sections       the store's part of a checkpoint
 """

@@ -8,7 +8,8 @@ Within a group, a module imports only modules below it.
     map                   many calls in few tasks; `chunks` cuts the input
     dependants            calls that have futures among their arguments
     futures               `ClusterFuture`, the future of a single call; waiting and cancelling
-    connection            `Link`, which keeps each `call` until its result arrives; its docstring lists its parts
+    connection            `Link`, which keeps each `call` until its result arrives; its docstring explains
+                          `sent_definitions`, `cancellation`, `callbacks`, `loan` and its other parts
     session               greeting a router, and surviving its replacement
     sender                gathering calls into messages
 
@@ -17,6 +18,7 @@ Actors and the adapters share these:
     backend               the interface between facades and backends
     inputs                waiting for the futures among a call's arguments
     task_future           `TaskFuture`, the base of all futures
+    completion            `wait` and `as_completed`
 
 Beside these: `signatures` (the types of `map`), `progress` (bars), `printing` (the output of tasks), `retirement` (the
 orderly end of runners), `submitting_map` (for subclasses of `Executor`) and `repeated_arrays` (for joblib).
