@@ -27,6 +27,7 @@ from zcluster.actors.connection import (
     process_channel,
     size_of,
 )
+from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import reentered, run_users_code, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
 from zcluster.shipping import payload
@@ -140,12 +141,14 @@ def _call_once(callbacks: list[Callable[[], object]]) -> None:
         callbacks.pop(0)()
 
 
-class Items(Generic[T]):
+class Items(Generic[T], metaclass=HidesInternals):
     """The items of a generator that runs in another process, for `for` and `async for`.
 
     The generator's exception is raised after the items that came before it. Closing or dropping the iterator closes the
     generator. If several threads or coroutines share the iterator, each item goes to one of them.
     """
+
+    _INTERNAL = ("abandon",)
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox

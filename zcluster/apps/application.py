@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 from zcluster.apps.consumer_part import ConsumerPart
 from zcluster.apps.contents import Contents
 from zcluster.apps.parts import Host, Part, on_thread
+from zcluster.base.internals import HidesInternals
 from zcluster.errors import Closed
 from zcluster.jobs import definition, execute, hooks
 from zcluster.jobs.launch import Fork
@@ -26,7 +27,7 @@ POLL_S: Final = 0.02
 FORK_POLL_S: Final = 1.0
 
 
-class Application:
+class Application(metaclass=HidesInternals):
     """The running parts of a module. As a context manager, it stops at the end of the block.
 
     It also stops when its client is closed.
@@ -37,6 +38,8 @@ class Application:
     Raises:
         NotSupported: A service or consumer needs something that the client's systems lack, such as a timeout.
     """
+
+    _INTERNAL = ("consumers", "declared", "launch", "prepare", "start")
 
     def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
         self.contents = contents

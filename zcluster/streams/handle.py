@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any, Final, Protocol, Self
 
+from zcluster.base.internals import HidesInternals
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
@@ -41,13 +42,15 @@ class StreamClient(Protocol):
     def stream_backend(self) -> StreamBackend: ...
 
 
-class BaseStream:
+class BaseStream(metaclass=HidesInternals):
     """The base of `Stream` and `AsyncStream`.
 
     Attributes:
         client: The client that it came from.
         name: The stream's name.
     """
+
+    _INTERNAL = ("backend",)
 
     def __init__(self, client: StreamClient, name: str) -> None:
         self.client = client

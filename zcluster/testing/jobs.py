@@ -10,6 +10,7 @@ from typing import Any
 from zcluster.apps.application import Application
 from zcluster.apps.contents import Contents, find_declarations
 from zcluster.apps.parts import Declaration, declaration_of
+from zcluster.base.internals import HidesInternals
 from zcluster.errors import InvalidInput
 from zcluster.jobs import definition
 from zcluster.jobs.client import Job
@@ -44,13 +45,15 @@ def _sort_sources(
     return job_sources, declarations
 
 
-class JobsUnderTest:
+class JobsUnderTest(metaclass=HidesInternals):
     """Runs jobs, services and consumers on the test's cluster, in real processes.
 
     Attributes:
         cluster: the cluster, for faults.
         client: a recorded client of the cluster.
     """
+
+    _INTERNAL = ("close", "report")
 
     def __init__(self, cluster: ClusterUnderTest, test_module: ModuleType) -> None:
         self.cluster = cluster

@@ -30,7 +30,7 @@ class _ChangeFields(NamedTuple):
     revision: int
 
 
-class Change(_ChangeFields):
+class Change(_ChangeFields, metaclass=HidesInternals):
     """One change of a key. It unpacks to `key, value, revision`.
 
     Attributes:
@@ -38,6 +38,8 @@ class Change(_ChangeFields):
         revision: The store's revision, which increases by one with each change.
         previous: The value before the change, or None if the key was new. Always None without `previous=True`.
     """
+
+    _INTERNAL = ("with_previous",)
 
     previous: bytes | None = None
 
