@@ -184,7 +184,7 @@ decode_frame = msgspec.msgpack.Decoder(Frame).decode
 
 
 class EntriesRequest(msgspec.Struct, frozen=True, array_like=True):
-    """Asks for about `bytes_max` of committed entries. With `hold_from`, the log is kept from there on for a while."""
+    """Asks for about `bytes_max` of committed entries. `hold_from`: the archive needs nothing before this index."""
 
     first: Index
     bytes_max: int

@@ -314,6 +314,13 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "chaos_ended": _chaos_ended,
     "chaos_failed": lambda e: "; ".join([f"chaos was aborted: {e['reason']}", *(e.get("problems") or [])]),
     "backup": _backup,
+    "archive_history": lambda e: f"begins the history {e['history']} in the archive: {e['reason']}",
+    "archive_base": lambda e: f"archived a base at entry {e['index']:,} ({e['code']})",
+    "archive_gap": lambda e: f"GAP in the archive: the entries after {e['after']:,} left the log before their upload",
+    "archive_trimmed": lambda e: f"the archive now begins at entry {e['index']:,}",
+    "archive_damaged": lambda e: f"a base in the archive is DAMAGED: {e['reason']}",
+    "archive_failed": lambda e: f"cannot archive, and will try again: {e['reason']}",
+    "archive_resumed": lambda e: "archiving works again",
     "restored": lambda e: (
         f"restored from the backup {e['file']} of {e['of']}: {e['keys']:,} keys, up to entry {e['index']:,}"
     ),

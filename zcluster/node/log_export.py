@@ -1,29 +1,32 @@
 """Answers `wire.ENTRIES`: committed entries of the log, for an archive. Any replica answers, from what it has applied.
 
-Recent entries come from memory, and older ones from the log's files, in a disk thread. A reader may ask the replica to
-keep the files that it has not read yet. This hold is bounded in bytes and in time, and ends when the disk runs low.
+Recent entries come from memory, and older ones from the log's files, in a disk thread. While the cluster has an
+archive, the replica keeps the files that are not archived yet: up to HELD_SEGMENTS, and only if the disk has room.
 """
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 
 from zcluster.base import wire
-from zcluster.base.types import NEVER, SECOND, Entry, Index, Nanoseconds
+from zcluster.base.types import NEVER, Entry, Index
 from zcluster.consensus.core import Core
 from zcluster.errors import StorageError
 from zcluster.node.disk_thread import DiskThread
 from zcluster.node.replica import Replica
 from zcluster.node.requests import Waiter
 from zcluster.storage.recover import Store
+from zcluster.system.settings_watch import SettingsWatch
 
 ANSWER_BYTES_MAX: Final = 4 << 20
-HOLD_BYTES_MAX: Final = 256 << 20
-HOLD_MAX: Final[Nanoseconds] = 60 * SECOND
+HELD_SEGMENTS: Final = 16
+FREE_BYTES_MIN: Final = 512 << 20
 READS_MAX: Final = 8
 
 _decode_request = msgspec.msgpack.Decoder(wire.EntriesRequest).decode
@@ -33,7 +36,12 @@ class LogExport:
     """The readers' side of one replica's log. `send` takes a client, a head and a body."""
 
     def __init__(
-        self, replica: Replica, store: Store, thread: DiskThread, send: Callable[[bytes, bytes, bytes], object]
+        self,
+        replica: Replica,
+        store: Store,
+        settings: SettingsWatch,
+        thread: DiskThread,
+        send: Callable[[bytes, bytes, bytes], object],
     ) -> None:
         assert isinstance(replica.core, Core)
         self._replica = replica
@@ -42,22 +50,26 @@ class LogExport:
         self._thread = thread
         self._send = send
         self._final_from = store.recovered.final_from
-        self._held_from: Index = NEVER
-        self._held_until: Nanoseconds = 0
+        self._directory = store.directory
+        self._settings = settings
+        self._held_from: Index = 1  # until the archiver tells
         self._reads = 0
 
     def checkpoint_received(self) -> None:
         """Stop trusting the files behind a received checkpoint, since they may hold entries that never committed."""
         self._final_from = self._core.log.first_index
 
-    def keeps_from(self, now: Nanoseconds) -> Index:
-        """Return the first index that the log's files must keep for a reader."""
-        if now >= self._held_until or self._replica.disk_is_low:
+    def keeps_from(self) -> Index:
+        """Return the first index that the log's files must keep for the archive. The log's helper thread calls this."""
+        settings, held_from = self._settings.spec.settings, self._held_from
+        if not settings.archive or self._reader.stop_after(held_from, HELD_SEGMENTS * settings.segment_bytes) < NEVER:
             return NEVER
-        is_too_long = self._reader.stop_after(self._held_from, HOLD_BYTES_MAX) < NEVER
-        return NEVER if is_too_long else self._held_from
+        with suppress(OSError):
+            if shutil.disk_usage(self._directory).free >= FREE_BYTES_MIN:
+                return held_from
+        return NEVER
 
-    def take(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
+    def take(self, waiter: Waiter, body: bytes) -> None:
         """Answer a request, at once or after reading the files."""
         try:
             request = _decode_request(body)
@@ -66,7 +78,6 @@ class LogExport:
             return
         if request.hold_from:
             self._held_from = request.hold_from
-            self._held_until = now + HOLD_MAX
         first, stop = request.first, self._replica.applied_index + 1
         bytes_max = min(request.bytes_max, ANSWER_BYTES_MAX)
         if first >= stop or bytes_max <= 0:

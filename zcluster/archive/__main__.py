@@ -1,0 +1,168 @@
+"""The archiver's process, which a supervisor starts.
+
+After SIGTERM, or with `--finish`, it archives all that the cluster has, and exits with 0 only if that has succeeded.
+Its ledgers, and the one base that it is uploading or verifying, lie in the cluster's `archiver/`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from zcluster import config, events
+from zcluster.admin import redeploy
+from zcluster.admin.access import Access
+from zcluster.admin.backup import backup
+from zcluster.archive.archiver import Archiver
+from zcluster.archive.format import Base, Setup, base_name
+from zcluster.archive.ledger import Ledger
+from zcluster.archive.reading import open_base
+from zcluster.archive.source import Source
+from zcluster.archive.target import Target, open_target
+from zcluster.base.types import MS
+from zcluster.errors import Error, StorageError
+from zcluster.platform.clock import monotonic_ns
+from zcluster.system import archive_progress, log_streams
+from zcluster.system.archive_progress import ArchiveProgress
+from zcluster.system.deployments import ARCHIVER
+from zcluster.system.entry import check_arguments, show_name
+from zcluster.transport.liveness import exit_with_owner
+
+FINISH_FAILURES_MAX: Final = 4
+SPARE_BYTES: Final = 64 << 20
+"""The copy of a base leaves this much of the cluster's disk free."""
+
+T = TypeVar("T")
+
+
+class LocalHost:
+    """See `Host`."""
+
+    def __init__(self, spec: config.ClusterSpec) -> None:
+        self.cluster = spec.name
+        self.owner = f"{spec.cluster_id} {spec.path.stat().st_ino} {spec.path.resolve().as_uri()}"
+        self._spec = spec
+        home = spec.path / ARCHIVER
+        self._ledger_path = home / f"{hashlib.sha256(spec.settings.archive.encode()).hexdigest()[:16]}.json"
+        self._scratch = home / "scratch"
+        shutil.rmtree(self._scratch, ignore_errors=True)
+        home.mkdir(mode=0o700, exist_ok=True)
+        self._scratch.mkdir(exist_ok=True)
+        config.sync_directory(spec.path)
+
+    def wall_ms(self) -> int:
+        return time.time_ns() // MS
+
+    def monotonic_ms(self) -> int:
+        return monotonic_ns() // MS
+
+    def new_history(self) -> str:
+        return f"{self._spec.cluster_id}/{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(4)}"
+
+    def setup(self) -> Setup:
+        settings = msgspec.json.decode(msgspec.json.encode(config.load_spec(self._spec.path).settings))
+        return Setup(time_ms=self.wall_ms(), settings=settings, deployments=redeploy.for_manifest(self._spec.path))
+
+    def load_ledger(self) -> Ledger | None:
+        try:
+            return msgspec.json.decode(self._ledger_path.read_bytes(), type=Ledger)
+        except (FileNotFoundError, ValueError):
+            return None
+
+    def save_ledger(self, ledger: Ledger) -> None:
+        config.write_durably(self._ledger_path, msgspec.json.encode(ledger))
+
+    def report(self, progress: ArchiveProgress) -> None:
+        archive_progress.write(self._spec.path, progress)
+
+    def record(self, event: str, **facts: Any) -> None:
+        events.record(self._spec.path, event, process=ARCHIVER, **facts)
+
+    def start(self, job: Callable[[], T]) -> Future[T]:
+        """Run a job in a thread that, unlike those of an executor, does not delay the exit."""
+        future: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(job())
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=run, name="zcluster-bases", daemon=True).start()
+        return future
+
+    def store_base(self, target: Target, history: str) -> Base:
+        with tempfile.TemporaryDirectory(dir=self._scratch) as folder:
+            path = Path(folder) / "base"
+            manifest = backup(Access(self._spec.path), path, progress=lambda done, size: self._check_room(size - done))
+            base = Base.of(manifest)
+            target.create(base_name(history, base), path)
+        return base
+
+    def verify_base(self, target: Target, history: str, base: Base) -> None:
+        with open_base(target, history, base, self._scratch, lambda line: self._check_room(0)):
+            pass
+
+    def _check_room(self, size_bytes: int) -> None:
+        if shutil.disk_usage(self._scratch).free < size_bytes + SPARE_BYTES:
+            raise StorageError(f"the disk of {self._spec.path} has no room for a copy of a base; free some space")
+
+
+def run(archiver: Archiver, finish_requests: SimpleQueue[None]) -> int:
+    """Archive until the finish, and return the exit code."""
+    while finish_requests.empty():
+        with suppress(Empty):
+            finish_requests.get(timeout=archiver.step() / 1000)
+            break
+    archiver.finish()
+    while True:
+        pause_ms = archiver.step()
+        if archiver.is_finished:
+            return 0
+        if archiver.failures >= FINISH_FAILURES_MAX:
+            return 1
+        time.sleep(pause_ms / 1000)
+
+
+def main(arguments: list[str]) -> int:
+    finish_requests: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal's handler
+    if "--finish" in arguments:
+        finish_requests.put(None)
+    signal.signal(signal.SIGTERM, lambda number, frame: finish_requests.put(None))
+    check_arguments(arguments, "zcluster.archive CLUSTER_DIRECTORY [NAME] [--finish]")
+    show_name(ARCHIVER)
+    log_streams.follow_renames(arguments[0], ARCHIVER)
+    exit_with_owner()
+    spec = config.load_spec(arguments[0])
+    address = spec.settings.archive
+    if not address:  # it was switched off a moment ago
+        return 0
+    progress = archive_progress.read(spec.path, address)
+    progress = progress or ArchiveProgress(target=address, started_ms=time.time_ns() // MS)
+    try:
+        target, host = open_target(address), LocalHost(spec)
+    except (Error, OSError) as error:
+        archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
+        sys.stderr.write(f"{error}\n")
+        return 1
+    with closing(Source(spec)) as source:
+        archiver = Archiver(host, source, target, spec.settings.archive_keep_seconds * 1000, progress)
+        return run(archiver, finish_requests)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

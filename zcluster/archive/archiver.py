@@ -1,0 +1,303 @@
+"""Follows a cluster's log and keeps its archive up to date, one `step` at a time.
+
+    note the time T  ->  a read barrier gives index I  ->  fetch up to I  ->  upload  ->  the head: complete until T
+
+At most two logs' worth of entries wait in memory. The replicas keep the rest, within a bound (`node.log_export`), so
+the archiver can be killed at any step. If entries are gone, a new chain and a new base follow the gap. If the cluster's
+log contradicts the archived one, a new history begins.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+import zcluster
+from zcluster.archive.bases import BaseKeeper
+from zcluster.archive.format import LOG_BYTES, Setup, base_name
+from zcluster.archive.host import Host
+from zcluster.archive.ledger import Anchor, Ledger, entry_digest
+from zcluster.archive.reading import base_names
+from zcluster.archive.source import Position, Source
+from zcluster.archive.target import Target
+from zcluster.archive.writer import HistoryWriter, OtherHistory, with_last_chain
+from zcluster.archive.writes import is_write
+from zcluster.base.types import KIND_FRAMES, Entry, Index
+from zcluster.consensus.log import size_bytes
+from zcluster.errors import Error
+from zcluster.system.archive_progress import ArchiveProgress
+
+UPLOAD_MS: Final = 5000
+IDLE_MS: Final = 60_000
+"""After this long without a write, the head's time is renewed only at this interval."""
+PAUSE_MS: Final = 1000
+SHORT_PAUSE_MS: Final = 100
+BUSY_BYTES: Final = 256 << 10
+"""A step that fetches this much is followed by a short pause, so that the entries still come from memory."""
+SETUPS_MAX: Final = 100
+
+
+class Archiver:
+    """Writes one cluster's archive. `progress` is the last report of an earlier archiver, or an empty one.
+
+    Attributes:
+        is_finished: after `finish`, everything is archived.
+    """
+
+    def __init__(self, host: Host, source: Source, target: Target, keep_ms: int, progress: ArchiveProgress) -> None:
+        self.is_finished = False
+        self._host = host
+        self._source = source
+        self._target = target
+        self._keep_ms = keep_ms
+        self._progress = progress
+        self._is_finishing = False
+        self._failures = 0
+        self._stepped_at = host.monotonic_ms()
+        self._setups: list[Setup] = []  # the changes that the head lacks
+        self._pending: list[Entry] = []
+        self._pending_bytes = 0
+        self._fetched = Anchor()
+        self._checked_term = 0
+        ledger = host.load_ledger()
+        if ledger is None:
+            self._begin_history("this directory has not written to the target before")
+        elif ledger.owner != host.owner:
+            self._begin_history("the cluster's directory was copied or moved")
+        else:
+            self._use(ledger)
+
+    @property
+    def failures(self) -> int:
+        """The number of attempts that have failed in a row, for lack of the target or of a leader."""
+        return max(self._failures, self._bases.failures)
+
+    def finish(self) -> None:
+        """Upload without delay from now on."""
+        self._is_finishing = True
+        self._failures = 0
+        self._bases.retry_now()
+
+    def step(self) -> int:
+        """Do what is due, and return the milliseconds until the next step."""
+        now = self._host.monotonic_ms()
+        self._ledger.running_ms += now - self._stepped_at
+        self._stepped_at = now
+        try:
+            return self._advance()
+        except OtherHistory as reason:
+            self._begin_history(f"{self._ledger.history} cannot be continued: {reason}")
+            return SHORT_PAUSE_MS
+        except (Error, OSError) as error:
+            self._is_resumed = False
+            self._failures += 1
+            self._report(replace(self._progress, error=str(error)))
+            return PAUSE_MS
+
+    def _advance(self) -> int:
+        self._note_setup()
+        if not self._is_resumed:
+            self._resume()
+        asked_ms = self._host.wall_ms()
+        position = self._source.position()
+        if position.term and not self._writer.head.chains:
+            self._start_chain(position)
+        fetched_bytes, is_complete = 0, False
+        if self._writer.head.chains:
+            if self._is_same_log(position):
+                self._keep_bases(position)
+                fetched_bytes = self._catch_up(position)
+                is_complete = position.term > 0 and self._fetched.last >= position.index
+            self._upload(asked_ms if is_complete else 0)
+            self._report_archived()
+        if self._failures and is_complete:  # the target or the leader is back
+            self._bases.retry_now()
+        self._failures = 0 if position.term else self._failures + 1
+        if self._is_finishing and is_complete and position.is_settled:
+            self.is_finished = self._is_restorable()
+        is_hurried = self._is_finishing or self._bases.is_busy or not is_complete or fetched_bytes >= BUSY_BYTES
+        return SHORT_PAUSE_MS if is_hurried and position.term else PAUSE_MS
+
+    # -- histories and chains -----------------------------------------------------------------------------------------
+    def _begin_history(self, reason: str) -> None:
+        host = self._host
+        self._use(Ledger(owner=host.owner, history=host.new_history(), started_ms=host.wall_ms()))
+        host.record("archive_history", history=self._ledger.history, reason=reason)
+
+    def _use(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._writer = HistoryWriter(self._target, ledger, self._host.save_ledger, self._host.cluster)
+        self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)
+        self._is_resumed = False
+        self._uploaded_at = ledger.running_ms - UPLOAD_MS
+        self._written_at = self._audited_at = ledger.running_ms
+        if self._progress.history != ledger.history:
+            self._report_nothing_archived()
+
+    def _resume(self) -> None:
+        self._writer.resume()
+        if self._writer.head.chains:
+            self._rewind()
+            self._audit()
+        else:
+            self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)  # a base under way may be gone too
+            self._report_nothing_archived()
+        self._uploaded_at = self._ledger.running_ms - IDLE_MS
+        self._checked_term = 0
+        self._is_resumed = True
+
+    def _rewind(self) -> None:
+        """Fetch from the archive's end on."""
+        self._pending = []
+        self._pending_bytes = 0
+        self._fetched = self._writer.anchor
+        self._source.hold_from = self._fetched.first
+
+    def _is_same_log(self, position: Position) -> bool:
+        """Return whether the cluster's log is proved to continue what was fetched. Each leader proves it once."""
+        if position.term and position.term == self._checked_term:
+            return True
+        if position.term and position.index < self._fetched.last:
+            raise OtherHistory("the cluster has lost entries")
+        for index, digest in enumerate(self._fetched.digests, self._fetched.first):
+            entries = self._source.fetch(index, 1)
+            if entries is None and position.term:
+                self._skip_gap(position)
+            if not entries:
+                return False
+            if entry_digest(entries[0]) != digest:
+                raise OtherHistory(f"the cluster now has another entry {index}")
+        self._checked_term = position.term
+        return True
+
+    def _skip_gap(self, position: Position) -> None:
+        self._flush()
+        after = self._writer.chain.last_index
+        if position.index <= after:  # nothing is missing
+            self._checked_term = position.term
+        elif self._start_chain(position):
+            self._host.record("archive_gap", after=after, index=position.index)
+
+    def _start_chain(self, position: Position) -> bool:
+        """Start a chain at the end of the cluster's log. Return False if no node gives that end just now."""
+        last: list[Entry] = []
+        for index in range(position.index, 0, -1):
+            entries = self._source.fetch(index, 1)
+            if entries is None:
+                break
+            if not entries:
+                return False
+            last.insert(0, entries[0])
+            if entries[0].kind == KIND_FRAMES:
+                break
+        self._writer.start_chain(Anchor(position.index + 1 - len(last)).extended(last))
+        self._rewind()
+        self._checked_term = position.term
+        return True
+
+    # -- logs ---------------------------------------------------------------------------------------------------------
+    def _catch_up(self, position: Position) -> int:
+        """Fetch up to the position, uploading each log that is full. Return the bytes fetched."""
+        fetched_bytes = 0
+        while self._fetched.last < position.index:
+            entries = self._source.fetch(self._fetched.last + 1, LOG_BYTES - self._pending_bytes)
+            if entries is None and position.term:
+                self._skip_gap(position)
+            if not entries:
+                break
+            if last_write := next(filter(is_write, reversed(entries)), None):
+                self._ledger.write_index = last_write.index
+                self._written_at = self._ledger.running_ms
+            batch_bytes = sum(map(size_bytes, entries))
+            fetched_bytes += batch_bytes
+            self._pending += entries
+            self._pending_bytes += batch_bytes
+            self._fetched = self._fetched.extended(entries)
+            if self._pending_bytes >= LOG_BYTES:
+                self._flush()
+                self._report_archived()
+        return fetched_bytes
+
+    def _upload(self, until_ms: int) -> None:
+        """Upload what is due. `until_ms`, unless 0, is a time up to which every acknowledged write was fetched."""
+        writer, now = self._writer, self._ledger.running_ms
+        self._upload_setups()
+        is_urgent = self._is_finishing or any(base.index > writer.chain.last_index for base in writer.head.bases)
+        interval_ms = UPLOAD_MS if now - self._written_at < IDLE_MS else IDLE_MS
+        if not is_urgent and now - self._uploaded_at < interval_ms:
+            return
+        if self._pending and (is_urgent or self._ledger.write_index > writer.chain.last_index):
+            self._flush(until_ms)
+        elif until_ms:
+            writer.publish(with_last_chain(writer.head, replace(writer.chain, until_ms=until_ms)))
+        else:
+            return
+        self._uploaded_at = now
+
+    def _flush(self, until_ms: int = 0) -> None:
+        if self._pending:
+            self._writer.append(self._pending, self._fetched, until_ms)
+            self._rewind()
+
+    # -- bases, settings and deployments ------------------------------------------------------------------------------
+    def _keep_bases(self, position: Position) -> None:
+        if self._ledger.running_ms - self._audited_at >= IDLE_MS:
+            self._audit()
+            self._writer.save_ledger()
+        if position.term:
+            self._bases.step(f"{zcluster.__version__} {position.version}")
+
+    def _audit(self) -> None:
+        """Notice bases that have vanished from the target, for example by a bucket's own rule of expiry."""
+        self._audited_at = self._ledger.running_ms
+        stored = base_names(self._target, self._ledger.history)
+        for base in self._bases.serving():
+            name = base_name(self._ledger.history, base)
+            if name not in stored:
+                self._report_nothing_archived()
+                self._bases.distrust(base, f"{self._target.address}/{name} is missing")
+
+    def _note_setup(self) -> None:
+        setup = self._host.setup()
+        if not self._setups or not _is_same_setup(self._setups[-1], setup):
+            self._setups = [*self._setups[-SETUPS_MAX:], setup]
+
+    def _upload_setups(self) -> None:
+        head = self._writer.head
+        setups = head.setups
+        for setup in self._setups:
+            if not setups or not (setup in setups or _is_same_setup(setups[-1], setup)):
+                setups += (setup,)
+        if setups != head.setups:
+            self._writer.publish(replace(head, setups=setups))
+        self._setups = []
+
+    # -- progress -----------------------------------------------------------------------------------------------------
+    def _is_restorable(self) -> bool:
+        return any(base.index <= self._writer.chain.last_index for base in self._bases.serving())
+
+    def _report_archived(self) -> None:
+        chain = self._writer.chain
+        progress = replace(self._progress, error=self._bases.error, gaps=len(self._writer.head.chains) - 1)
+        if self._is_restorable():
+            index = chain.last_index if self._ledger.write_index > chain.last_index else self._fetched.last
+            progress = replace(progress, index=index, complete_ms=max(chain.until_ms, chain.last_ms))
+        self._report(progress)
+
+    def _report_nothing_archived(self) -> None:
+        history, started_ms = self._ledger.history, self._ledger.started_ms
+        self._report(replace(self._progress, history=history, started_ms=started_ms, index=0, complete_ms=0, gaps=0))
+
+    def _report(self, progress: ArchiveProgress) -> None:
+        if progress.error and not self._progress.error:
+            self._host.record("archive_failed", reason=progress.error)
+        elif self._progress.error and not progress.error:
+            self._host.record("archive_resumed")
+        if progress != self._progress:
+            self._progress = progress
+            self._host.report(progress)
+
+
+def _is_same_setup(one: Setup, other: Setup) -> bool:
+    return (one.settings, one.deployments) == (other.settings, other.deployments)

@@ -1,0 +1,58 @@
+"""Decides what a history no longer needs, and deletes what its head has dropped.
+
+A base must be older than the retention by two clocks before it replaces what lies before it: the wall clock, and the
+time for which archivers have run. So neither a jump of the clock nor a long stop removes anything early.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from zcluster.archive.format import Base, Chain, Head, base_name, log_name
+from zcluster.archive.ledger import Ledger
+from zcluster.archive.reading import base_names, log_indices
+from zcluster.archive.target import Target
+from zcluster.base.types import Index
+
+SWEEP_MAX: Final = 1000
+
+
+def next_oldest_base(head: Head, ledger: Ledger, wall_ms: int, keep_ms: int) -> Base | None:
+    """Return the newest base that makes earlier bases needless."""
+    for base in reversed(head.bases[1:]):
+        added_at = ledger.added_at.get(base_name(head.history, base))
+        wall_age_ms = wall_ms - max(base.created_ms, base.time_ms)
+        if added_at is not None and min(ledger.running_ms - added_at, wall_age_ms) >= keep_ms:
+            return base
+    return None
+
+
+def starting_at(head: Head, base: Base, logs: Sequence[Index]) -> Head:
+    """Return the head without what lies before a base. `logs` has the first index of each log."""
+    chains = [chain for chain in head.chains[:-1] if chain.last_index >= base.index]
+    chains.append(head.chains[-1])
+    chains[0] = _chain_after(chains[0], base.index, logs)
+    setups = head.setups
+    while len(setups) > 1 and setups[1].time_ms <= base.time_ms:
+        setups = setups[1:]
+    return replace(head, bases=head.bases[head.bases.index(base) :], chains=tuple(chains), setups=setups)
+
+
+def _chain_after(chain: Chain, index: Index, logs: Sequence[Index]) -> Chain:
+    starts = [first for first in (*logs, chain.last_index + 1) if first <= min(index, chain.last_index) + 1]
+    setbacks = tuple(setback for setback in chain.setbacks if setback.index > index)
+    return replace(chain, first_index=max([chain.first_index, *starts]), setbacks=setbacks)
+
+
+def sweep(target: Target, head: Head) -> bool:
+    """Delete objects that are older than all that the head names. Return whether none of them is left."""
+    history = head.history
+    oldest_base = min(base_name(history, base) for base in head.bases)
+    names = [name for name in base_names(target, history) if name < oldest_base]
+    names += [log_name(history, first) for first in log_indices(target, history) if first < head.chains[0].first_index]
+    for name in names[:SWEEP_MAX]:
+        target.delete(name)
+    return len(names) <= SWEEP_MAX
