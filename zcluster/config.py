@@ -341,6 +341,30 @@ def _check_balance(balance: object) -> None:
         raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, or 'module:function', not {balance!r}")
 
 
+def archive_address(given: object, base: Path | str = "") -> str:
+    """Return the value of the setting `archive`. A relative path starts at `base`, or else at the working directory.
+
+    Raises:
+        InvalidInput: The value is neither a path nor an address of S3.
+
+    >>> archive_address("s3://bucket/shop/"), archive_address("../shop", "/srv/app"), archive_address("")
+    ('s3://bucket/shop', '/srv/shop', '')
+    """
+    text = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(text, str) or not text.isprintable():
+        raise InvalidInput("archive must be a directory or s3://BUCKET/PREFIX, in printable characters")
+    if not text or re.fullmatch(r"s3://[\w.-]+(/[^@?#]*)?", text):
+        return text.rstrip("/")
+    if resembles_address(text) or text.lower().startswith("s3:"):
+        raise InvalidInput(
+            f"archive must be a directory or s3://BUCKET/PREFIX, not {hide_secrets(text)}; credentials and the "
+            "endpoint come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"
+        )
+    if text.lower() in ("0", "off", "none", "false", "no"):
+        raise InvalidInput(f"archive {text!r}: the empty text '' switches it off, and ./{text} is a directory")
+    return str(os.path.abspath(os.path.join(base, os.path.expanduser(text))))
+
+
 def make_settings(**values: Any) -> Settings:
     """Settings from keyword values; everything is checked here and nowhere else.
 
@@ -369,6 +393,8 @@ def make_settings(**values: Any) -> Settings:
             raise InvalidInput(f"gateway_host must be an address of this machine, such as 0.0.0.0, not {value!r}")
         elif name == "preferred_leader" and not (isinstance(value, str) and re.fullmatch(r"(n[1-9]\d{0,4})?", value)):
             raise InvalidInput(f"preferred_leader must be the name of a node, such as n1, not {value!r}")
+    if "archive" in values:
+        values["archive"] = archive_address(values["archive"])
     settings = Settings(**values)
     if settings.heartbeat_ms * 3 > settings.election_timeout_ms:
         raise InvalidInput("heartbeat_ms must be at most a third of election_timeout_ms")

@@ -8,6 +8,9 @@ Each file imports only those above it:
     faults       faults in the network among the replicas: the orders for each node
     report       build a `status.records.Status` from the replies of the processes
     shared_data  read the parts of a status that are in etcd and NATS
+    archive_report
+                 how far the archive is behind
+    archiving    switch an archive on, and give the archiver its credentials
     gateway      start the HTTP gateway, and wait until it serves
     operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
     readiness    wait until a process that was just started does its work

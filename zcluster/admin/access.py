@@ -27,11 +27,12 @@ from zcluster.base import wire
 from zcluster.base.internals import HidesInternals
 from zcluster.base.problems import ChangeStep, ClusterStatus, text
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import Conflict, Error, InvalidInput, NotRunning, Timeout
+from zcluster.errors import Conflict, Degraded, Error, InvalidInput, NotRunning, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
+from zcluster.system.archive_control import describe_incomplete
 from zcluster.system.ask import Connections, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
@@ -411,15 +412,24 @@ class Control:
 
         Returns:
             Whether any was running.
+
+        Raises:
+            Degraded: All have stopped, but the archive may lack the last writes. Not with a `timeout` of 0.
         """
-        give_up = monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
+        spec = None
+        with suppress(Error, OSError):
+            spec = load_spec(self.directory)
+        awaits_archive = spec is not None and bool(spec.settings.archive) and timeout > 0
+        answer_s = timeout * (2 if awaits_archive else 1) + ANSWER_MARGIN_S
+        reply = {}
+        give_up = monotonic() + answer_s + self._extra_grace_s()
         try:
             supervisor = self.ensure()
         except NotRunning:
             return False
         try:
             try:
-                self.call("down", timeout=timeout + ANSWER_MARGIN_S, timeout_s=timeout)
+                reply = self.call("down", timeout=answer_s, timeout_s=timeout)
             except (NotRunning, Timeout):
                 pass
             if successor := self.supervisor():  # it may have been replaced meanwhile
@@ -432,6 +442,8 @@ class Control:
         finally:
             supervisor.close()
             collect_supervisors()
+        if spec and awaits_archive and not reply.get("archived") and (warning := describe_incomplete(spec)):
+            raise Degraded(warning)
         return True
 
 

@@ -18,13 +18,14 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access, installed_version, is_older
+from zcluster.admin.archiving import hand_over_credentials
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.admin.readiness import check_restartable, wait_ready, wait_workers_of
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, text
 from zcluster.config import make_settings
-from zcluster.errors import Conflict, InvalidInput, NoQuorum, NotSupported, Timeout
+from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import Status
@@ -334,6 +335,8 @@ class Cluster(Access):
             if self._is_retiring(name) and name not in selector.split(","):
                 continue
             check_restartable(self.directory, name)
+            if name == deployments.ARCHIVER:
+                hand_over_credentials(self, self.spec.settings.archive)
             names.append(name)
             began = monotonic()
             progress(name, None)
@@ -351,8 +354,9 @@ class Cluster(Access):
             self.restart("router", timeout=timeout, progress=progress)
         if selector == "all":
             self._restart_refused_job_runners(timeout, progress)
-            if self._is_outdated(deployments.GATEWAY):
-                self.restart(deployments.GATEWAY, timeout=timeout, progress=progress)
+            for name in (deployments.GATEWAY, deployments.ARCHIVER):
+                if self._is_outdated(name):
+                    self.restart(name, timeout=timeout, progress=progress)
         return names
 
     def _check_router_admits(self, selected: list[str]) -> None:
@@ -481,8 +485,19 @@ class Cluster(Access):
 
         Returns:
             Whether any was running.
+
+        Raises:
+            Degraded: The cluster has stopped, but its archiver has not finished within `timeout` seconds. Nothing is
+                removed then. A `timeout` of 0 does not wait for the archiver, and does not raise this.
         """
-        ran = self.control.down(timeout)
+        try:
+            ran = self.control.down(timeout)
+        except Degraded as incomplete:
+            command = config.command(self.directory)
+            advice = f"To archive them: {command} up, then {command} down --timeout 5m"
+            if purge:
+                advice += f". To give them up: {command} down --purge"
+            raise Degraded(f"{incomplete}. The cluster is stopped, and its data is kept. {advice}") from None
         if purge:
             run_files.remove_traces(self.directory, self.spec.socket_directory, everything=True)
         return ran

@@ -10,12 +10,14 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 from zcluster import config
 from zcluster.admin import report
 from zcluster.admin.access import ANSWER_MARGIN_S, Control
+from zcluster.admin.archiving import prepare_archive, refuse_with_shared_data, renew_archiver
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import (
     CHANGEABLE,
@@ -39,7 +41,7 @@ from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
 from zcluster.system.setting_changes import with_changes
-from zcluster.system.shared_data import Addresses, read_addresses
+from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 
 DAMAGED: Final = "damaged"
 """In `clusters`: the description of this one cannot be read."""
@@ -61,7 +63,7 @@ def up(
     Args:
         name: a cluster's name, which is created if it is new, or the path of an existing cluster's directory.
         settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
-            values of `directory.CHANGEABLE`, and a running one those of the gateway.
+            values of `directory.CHANGEABLE`, and a running one those of the gateway and the archive.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
         measured: report the processor time and memory of each process, which takes a slow import.
         data: a new place for the cluster's data. A running cluster is restarted for it.
@@ -80,8 +82,9 @@ def up(
     began = monotonic()
     directory = find_directory(name).absolute()
     remove_stale_staging(directory.parent)
+    settings_given = _with_archive(directory, settings_given, data)
     created = _create_if_new(name, directory, settings_given)
-    gateway_changes = []
+    changes = []
     control = Control(directory)
     try:
         if data is None:
@@ -93,7 +96,7 @@ def up(
         if found:
             spec = load_spec(directory)
             different = differences(spec.settings, settings_given)
-            gateway_changes = [setting for setting in GATEWAY_SETTINGS if different.pop(setting, None)]
+            changes = [setting for setting in (*GATEWAY_SETTINGS, "archive") if different.pop(setting, None)]
             if different:
                 refuse_differences(spec, different, running=True)
         if progress is not None:
@@ -103,7 +106,7 @@ def up(
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress, measured=measured, data=data)
     status = plain(wait_healthy(cluster, wait_s, progress, measured=measured, began=began))
-    for setting in gateway_changes:
+    for setting in changes:
         change_setting(cluster, setting, settings_given[setting], lambda name, seconds: None)
     if settings_given.get("gateway") and found and not guests.is_guest(directory):
         start_gateway(cluster.control)
@@ -112,7 +115,23 @@ def up(
     else:
         status["gateway"] = None
     report = up_report(status, seconds=monotonic() - began, found=found, created=created)
-    return cluster, {**report, "started": [], "resumed": [], "gateway_changed": bool(gateway_changes), **changed}
+    report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
+    report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": "archive" in changes}
+    return cluster, {**report, "started": [], "resumed": [], **changed}
+
+
+def _with_archive(directory: Path, settings_given: Mapping[str, Any], data: Addresses | None) -> Mapping[str, Any]:
+    """Apply `prepare_archive` for a cluster that may exist, and whose data may be about to move to etcd."""
+    current = ""
+    shares_data = False
+    with suppress(NotRunning):
+        spec = load_spec(directory)
+        current, shares_data = spec.settings.archive, spec.shares_data
+    if data is not None:
+        shares_data = data != OWN_DATA
+    if shares_data and settings_given.get("archive", current):
+        raise refuse_with_shared_data(directory)
+    return prepare_archive(settings_given, directory, current)
 
 
 def _create_if_new(name: str, directory: Path, settings_given: Mapping[str, Any]) -> bool:
@@ -150,6 +169,8 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     paused_runners = [runner.name for runner in job_runners if runner.paused]
     if supervisor.gateway is not None and supervisor.gateway.paused:
         paused_runners.append(supervisor.gateway.name)
+    if supervisor.archiver is not None and supervisor.archiver.paused:
+        paused_runners.append(supervisor.archiver.name)
     down = [p.name for p in processes if p.kind == "replica" and p.state in ("down", "failed")]
     paused = [p.name for p in processes if p.paused] + paused_runners
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
@@ -157,6 +178,8 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     if any(reply.faults for reply in look(cluster, measured=False).replies.values()):
         cluster.heal()
     cluster.start("all")
+    if cluster.spec.settings.archive:
+        renew_archiver(cluster)
     return {"started": down, "resumed": [name for name in paused if name not in of_paused_nodes]}
 
 
@@ -209,6 +232,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
     Raises:
         Conflict: `purge`: the directory holds foreign files.
         StorageError: `purge`: a file cannot be removed.
+        Degraded: The archive may lack the last writes; see `Cluster.down`.
     """
     directory = find_directory(name).absolute()
     guests.require_owner(directory, "stop or remove it")

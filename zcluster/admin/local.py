@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack
 
 from zcluster.admin.access import Control
+from zcluster.admin.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import check_balance, create, ephemeral_directory
 from zcluster.admin.gateway import wait_gateway
@@ -36,7 +37,7 @@ from zcluster.config import (
     make_settings,
     socket_directory,
 )
-from zcluster.errors import Conflict, Error, NotRunning, NotSupported
+from zcluster.errors import Conflict, Degraded, Error, NotRunning, NotSupported
 from zcluster.guest.threads import keep_running
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -47,6 +48,8 @@ RETRY_MS: Final = 200
 READY_S: Final = 60.0
 STOP_S: Final = 5.0
 """Time for a clean stop of a cluster whose data is kept. SIGKILL follows, which loses no acknowledged write either."""
+ARCHIVED_STOP_S: Final = 30.0
+"""The same with an archive, whose only copy of the last writes may be removed afterwards."""
 DEFAULTS: Final = Settings()
 
 
@@ -142,9 +145,10 @@ class LocalCluster(Cluster):
         }
         given: dict[str, Any] = {name: value for name, value in named.items() if value is not None}
         given.update(settings)
-        for_new = {name: getattr(DEFAULTS, name) for name in named} | given
         path = None if data_dir is None else Path(data_dir).expanduser().absolute()
         kept = _find_kept(path) if path is not None and restore is None else None
+        given = prepare_archive(given, path, kept.settings.archive if kept is not None else "")
+        for_new = {name: getattr(DEFAULTS, name) for name in named} | given
         wanted = make_settings(**for_new) if kept is None else kept.settings
         check_balance(given)
         self._creator_pid = os.getpid()
@@ -183,9 +187,9 @@ class LocalCluster(Cluster):
 
     def close(self) -> None:
         """Stop all processes and, without `data_dir`, remove all files. Idempotent; does nothing in a forked child."""
-        self._close(STOP_S)
+        self._close(None)
 
-    def _close(self, timeout: float) -> None:
+    def _close(self, timeout: float | None) -> None:
         if self._closed or os.getpid() != self._creator_pid:
             return
         system.require_real_files()
@@ -197,9 +201,16 @@ class LocalCluster(Cluster):
             guardian = getattr(self, "_guardian", None)
             if guardian is not None:
                 guardian.stop()
+            is_archived = bool(self.spec.settings.archive)
+            if timeout is None:
+                timeout = ARCHIVED_STOP_S if is_archived else STOP_S
             ended = False
             try:
-                ended = self.control.down(0 if self.spec.ephemeral else timeout)
+                ended = self.control.down(0 if self.spec.ephemeral and not is_archived else timeout)
+            except Degraded as incomplete:
+                import logging
+
+                logging.getLogger("zcluster").warning("%s", incomplete)
             except (Error, OSError):
                 pass  # `force_cleanup` sends no requests
             if not ended:
@@ -214,7 +225,7 @@ class LocalCluster(Cluster):
         """Close the cluster, and return whether it was open.
 
         Args:
-            timeout: seconds for a clean stop; then SIGKILL. Without `data_dir`, the processes are killed at once.
+            timeout: seconds for a clean stop; then SIGKILL. Without `data_dir` or `archive`, SIGKILL is first.
             purge: also remove its data.
         """
         ran = not self._closed

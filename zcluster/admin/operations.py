@@ -22,6 +22,7 @@ from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.platform.clock import monotonic
 from zcluster.status import overview
+from zcluster.status.archive import ArchiveStatus
 from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
 from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
 from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
@@ -61,7 +62,7 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
 
     Args:
         measured: include the age, processor time and memory of each process.
-        complete: include the actors, the jobs, the services, the consumers' lag and the outdated processes.
+        complete: include the actors, the jobs, the services, the consumers' lag, the archive and outdated processes.
     """
     spec = load_spec(access.directory)
     installed = None
@@ -70,7 +71,8 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     try:
         supervisor = access.control.status()
     except NotRunning:
-        return report.describe(spec, None, Replies({}), installed_version=installed)
+        archive = _describe_archive(spec, None, Replies({}))
+        return report.describe(spec, None, Replies({}), installed_version=installed, archive=archive)
     able = [p.name for p in supervisor.processes if p.kind != "worker" and p.state == "up" and not p.paused]
     replies = access.ask_status(able)
     leader, _ = find_leader(spec, replies.nodes)
@@ -81,7 +83,8 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
         stored = read_shared_data(spec, has_leader=leader is not None)
     elif complete and leader is not None:
         stored = _read_store(spec, leader, supervisor)
-    status = report.describe(spec, supervisor, replies, stored, installed)
+    archive = _describe_archive(spec, supervisor, replies) if complete else None
+    status = report.describe(spec, supervisor, replies, stored, installed, archive)
     if measured:
         _measure(access, status)
     if complete and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
@@ -89,6 +92,14 @@ def look(access: Access, *, measured: bool, complete: bool = False) -> Status:
     if status.verified is not None and not status.verified.equal:
         report.record_difference(access.directory, status.verified.index, status.verified.odd)
     return status
+
+
+def _describe_archive(spec: ClusterSpec, supervisor: SupervisorReply | None, replies: Replies) -> ArchiveStatus | None:
+    if not spec.settings.archive:
+        return None
+    from zcluster.admin.archive_report import describe_archive  # other clusters need none of its imports
+
+    return describe_archive(spec, supervisor, replies.nodes)
 
 
 def _measure(access: Access, status: Status) -> None:

@@ -62,7 +62,7 @@ def wait_ready(access: Access, name: str) -> None:
         wait_gateway(access.control)
     elif deployments.is_job_runner(name):
         _wait_job_runner(access, name)
-    else:
+    elif name != deployments.ARCHIVER:  # it serves no requests
         for _ in _polls(access, name):
             if _has_started(access, name):
                 return

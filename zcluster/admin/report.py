@@ -22,6 +22,7 @@ from zcluster.base.types import Index
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
 from zcluster.status.apps import describe_consumers, describe_services
+from zcluster.status.archive import ArchiveStatus
 from zcluster.status.capacities import describe_capacities, describe_due_restarts
 from zcluster.status.digests import compare_digests
 from zcluster.status.judge import judge
@@ -80,6 +81,7 @@ def describe(
     replies: Replies,
     stored: Stored = NOT_READ,
     installed_version: str | None = None,
+    archive: ArchiveStatus | None = None,
 ) -> Status:
     """Build the status of a cluster, without the usage of its processes; see `measure`.
 
@@ -120,6 +122,7 @@ def describe(
         router=replies.router,
         job_queues=stored.job_queues,
         shared_data=stored.shared_data,
+        archive=archive,
         directory=spec.directory,
         installed_version=installed_version,
         ephemeral=spec.ephemeral,
@@ -160,8 +163,9 @@ def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_vers
         **{process.name: process.version for process in supervisor.processes if process.pid},
         **{runner.name: runner.version for runner in runners if runner.pid},
     }
-    if supervisor.gateway is not None and supervisor.gateway.pid:
-        versions[supervisor.gateway.name] = supervisor.gateway.version
+    for optional in (supervisor.gateway, supervisor.archiver):
+        if optional is not None and optional.pid:
+            versions[optional.name] = optional.version
     known = {name: running or version.UNKNOWN for name, running in versions.items()}
     if _has_this_installation(spec, supervisor.pid):
         return {name: running for name, running in known.items() if running != installed_version}

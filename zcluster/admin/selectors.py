@@ -1,7 +1,7 @@
 """Selectors: the words that name a cluster's processes. Pure.
 
     n1      leader, proposer        all         n1.w1    a worker
-    n2      followers, acceptors    random      router      jobs    gateway    several of them with commas between
+    n2      followers, acceptors    random      router      jobs    gateway    archiver    several, with commas between
 
 The leader and the answering nodes are looked up only for a word that depends on them, and again for each such word, so
 they may change between two words.
@@ -62,6 +62,8 @@ def resolve(
             return [part]
         if part == "gateway" and (spec.settings.gateway or runs(part)):
             return [part]
+        if part == "archiver" and (spec.settings.archive or runs(part)):
+            return [part]
         if part == "all":
             return nodes
         if part in LEADERS + FOLLOWERS:
@@ -87,7 +89,7 @@ def resolve(
         there = ", ".join(known(nodes, spec.settings.engine))
         raise InvalidInput(
             f"no node {part!r} in cluster {spec.name!r}; there are: {there}, and workers such as n1.w1. "
-            "While they run, there are also jobs and gateway"
+            "While they run, there are also jobs, gateway and archiver"
         )
 
     return list(dict.fromkeys(name for part in selector.split(",") for name in named(part.strip())))

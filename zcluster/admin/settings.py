@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster import config
 from zcluster.admin import directory
+from zcluster.admin.archiving import hand_over_credentials, prepare_archive, refuse_with_shared_data
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway
 from zcluster.admin.operations import look, wait_workers
@@ -24,8 +25,10 @@ from zcluster.base.problems import text
 from zcluster.errors import Conflict, Degraded, NoQuorum, NotSupported, Timeout
 from zcluster.machines.kv.limits import LIMITS_SINCE
 from zcluster.platform.clock import monotonic
+from zcluster.status.capacities import describe_due_restarts
 from zcluster.status.records import Status
 from zcluster.system import guests, run_files
+from zcluster.system.deployments import ARCHIVER
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
 
 CHANGES_SETTINGS: Final = "changes_settings"
@@ -69,8 +72,11 @@ def change_setting(
         Timeout: The value is stored, but not in force everywhere yet.
     """
     guests.require_owner(cluster.directory, "change its settings")
-    given = {setting: value}
     spec = cluster.spec
+    if setting == "archive" and value and spec.shares_data:
+        raise refuse_with_shared_data(cluster.directory)
+    given = prepare_archive({setting: value}, cluster.directory)
+    value = given[setting]
     with_changes(spec, given)
     previous = getattr(spec.settings, setting)
     if setting in NEVER and value != previous:
@@ -87,6 +93,8 @@ def change_setting(
             directory.refuse_differences(spec, {setting: (previous, value)}, running=True)
         return Change(previous, "at_once")
 
+    if ARCHIVER in BY_RESTART.get(setting, ()):
+        return Change(previous, "at_once", _change_archiver(cluster, setting, value))
     if setting in BY_RESTART:
         with _restarting_alone(cluster):
             _store(cluster, setting, value)
@@ -97,6 +105,24 @@ def change_setting(
     _store(cluster, setting, value)
     _wait_in_force(cluster, setting, value)
     return Change(previous, "at_once")
+
+
+def _change_archiver(cluster: Cluster, setting: str, value: Any) -> tuple[str, ...]:
+    """Store a setting of the archiver, which needs no quorum. Return the archiver's name if it was restarted.
+
+    An archiver that stops first completes its previous archive.
+    """
+    control = cluster.control
+    if control.status().archiver is None:
+        control.take_over_from_older_release(ARCHIVER)
+    was_running = cluster.identity(ARCHIVER) is not None
+    has_new_credentials = setting == "archive" and hand_over_credentials(cluster, value)
+    control.call("configure", setting=setting, value=value)
+    is_due = any(due.process == ARCHIVER for due in describe_due_restarts(cluster.spec, control.status()))
+    if not is_due and not (was_running and has_new_credentials):
+        return ()
+    control.call("restart", targets=[ARCHIVER], timeout_s=STOP_S, timeout=STOP_S + 10)
+    return (ARCHIVER,)
 
 
 @contextmanager

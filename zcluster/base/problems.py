@@ -130,6 +130,8 @@ PROBLEMS: Final = {
     "router_paused": "the router is paused",
     "router_unreachable": "the router is unreachable",
     "gateway_failed": "the gateway does not serve: {reason}",
+    "archive_behind": "the archive may lack the writes of the last {age}",
+    "archiver_failed": "the archiver does not work: {reason}",
     "worker_paused": "{nodes} is paused",
     "workers_missing": "{missing} of {expected} workers missing",
     "code_outdated": "{nodes}: started by zcluster {running}, but {installed} is installed",

@@ -10,6 +10,7 @@ import msgspec
 
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.archiving import warn_of_failing_archive
 from zcluster.cli.shared.settings import (
     as_toml,
     check_known,
@@ -138,6 +139,8 @@ def set_setting(app: App, name: str, text: str) -> None:
     app.say(_outcome(name, value, change))
     if name in SIZES_IN_MEGABYTES and 0 < value < 1 << 20 and text.isdigit():
         app.say(f"warning: that is {value:,} bytes; a size may have a unit, as in {value}M")
+    if name == "archive":
+        warn_of_failing_archive(app, cluster)
     if change.applied != "next_start":
         _warn_of_little_room(app, cluster, name)
     warn_of_unused(app)

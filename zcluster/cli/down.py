@@ -8,6 +8,7 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.archiving import announce_stop
 from zcluster.cli.shared.arguments import DURATION
 
 
@@ -25,7 +26,10 @@ from zcluster.cli.shared.arguments import DURATION
 @pass_app
 @click.pass_context
 def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float) -> None:
-    """Stop a cluster and keep its data. It is not an error if the cluster is not running."""
+    """Stop a cluster and keep its data. It is not an error if the cluster is not running.
+
+    An archiver gets the same time again for the last writes. If it fails, nothing is removed, and the exit code is 4.
+    """
     from zcluster.admin import lifecycle
     from zcluster.config import find_directory
     from zcluster.errors import Error, InvalidInput
@@ -44,7 +48,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     for name in names:
         existed = find_directory(name).exists()
         shared = purge and _shares_data(name)
-        app.transient(f"   stopping {name} …")
+        announce_stop(app, name, timeout)
         try:
             ran = lifecycle.down(name, timeout, purge=purge)
         except Error as error:

@@ -71,7 +71,14 @@ def log_files(cluster: Cluster, names: Iterable[str]) -> dict[str, Path]:
     directory = cluster.directory / "logs"
     spec = cluster.spec
     of_node = {node.name: [node.name, *spec.worker_names(node.name)] for node in spec.nodes}
-    everything = [*(p for group in of_node.values() for p in group), "router", "jobs", "gateway", "supervisor"]
+    everything = [
+        *(p for group in of_node.values() for p in group),
+        "router",
+        "jobs",
+        "gateway",
+        "archiver",
+        "supervisor",
+    ]
     chosen: dict[str, None] = {}
     for name in names:
         if name == "supervisor" or name.partition(".")[0] == "jobs":  # all job runners share one log

@@ -172,6 +172,8 @@ _PROBLEMS: Final = {
     "etcd_keeps_history": "Data",
     "etcd_near_full": "Data",
     "etcd_full": "Data",
+    "archive_behind": "Behind",
+    "archiver_failed": "Failed",
     "setting_pending": "Setting",
     "segments_lost": "LOST",
     "segments_damaged": "Repair",
@@ -259,7 +261,7 @@ def _usage_cells(node: NodeStatus) -> list[str]:
 def footer(status: Status, command: str) -> list[str]:
     """Return the lines below the table: router, durability, problems and fixes. `command`: see `problems.text`."""
     if status.state == "stopped":
-        return _advice(status, command)
+        return _problem_lines(status) + _advice(status, command)
     lines = []
     draining = [worker.name for worker in status.workers if worker.draining]
     if status.routers:
@@ -276,6 +278,9 @@ def footer(status: Status, command: str) -> list[str]:
         lines.append("Router: ✗ restarting")
     if status.gateway is not None:
         lines.append(_gateway_line(status.gateway))
+    if status.archive is not None:
+        gaps = f" · {plural(status.archive.gaps, 'gap')}" if status.archive.gaps else ""
+        lines.append(escape(f"Archive: {status.archive.target} · {status.archive.lag_text}{gaps}"))
     lines += _shared_data_summary(status)
     lines += _receipt_summary(status)
     lines += _actor_summary(status)
@@ -295,15 +300,21 @@ def footer(status: Status, command: str) -> list[str]:
         lines.append(f"Change: to {plural(change.nodes, 'node')} · {change.text}")
     failures = [f"{node.name} {node.failure}" for node in status.nodes if node.failure]
     lines += [f"Failed: {failure}" for failure in failures]
+    lines += _problem_lines(status)
+    verified = status.verified
+    if verified is not None and verified.equal:
+        lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
+    return lines + _advice(status, command)
+
+
+def _problem_lines(status: Status) -> list[str]:
+    lines = []
     for problem in status.problem_details:
         if problem.code == "workers_missing" and not problem.facts.get("reason"):
             continue
         if problem.code in _PROBLEMS:
             lines.append(f"{_PROBLEMS[problem.code]}: {text(problem)}")
-    verified = status.verified
-    if verified is not None and verified.equal:
-        lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
-    return lines + _advice(status, command)
+    return lines
 
 
 def _shared_data_summary(status: Status) -> list[str]:

@@ -11,7 +11,12 @@ from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
 from zcluster.text.escaping import escape
 
-KEEP_STOPPED: Final = {"jobs": "jobs undeploy", "gateway": "config set gateway 0", "router": "down"}
+KEEP_STOPPED: Final = {
+    "jobs": "jobs undeploy",
+    "gateway": "config set gateway 0",
+    "archiver": "config set archive ''",
+    "router": "down",
+}
 
 
 @verb("stop")

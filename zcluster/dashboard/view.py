@@ -86,6 +86,7 @@ def describe(status: Status, language: Language, cpu: Mapping[str, float | None]
         "state": status.state,
         "engine": engine,
         "durability": status.durability,
+        "archive": status.archive and status.archive.lag_text,
         "leader": status.leader,
         "leader_word": words.leader_word(engine),
         "term": words.term_phrase(engine, status.term),

@@ -120,6 +120,9 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_group_blocked": Metric(GAUGE, "Partitions that a failing record blocks", ("stream", "group")),
     "zcluster_group_compacted": Metric(GAUGE, "Whether retention has removed unread records", ("stream", "group")),
     # -- processes
+    "zcluster_archive_up": Metric(GAUGE, "Whether the archiver runs and reports no error", ()),
+    "zcluster_archive_lag_seconds": Metric(GAUGE, "Age of the oldest write that is not archived, or 0", ()),
+    "zcluster_archive_gaps": Metric(GAUGE, "Spans of time that the archive cannot restore", ()),
     "zcluster_gateway_up": Metric(GAUGE, "Whether the HTTP gateway serves", ()),
     "zcluster_gateway_requests": Metric(COUNTER, "HTTP requests", ("method", "route", "status")),
     "zcluster_gateway_request_seconds": Metric(

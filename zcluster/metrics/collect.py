@@ -23,6 +23,7 @@ from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.status import overview
+from zcluster.status.archive import ArchiveStatus
 from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
 from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
 from zcluster.status.shared_data import SharedData
@@ -69,6 +70,8 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
     """
     status = cluster.describe()
     yield from _of_cluster(status)
+    if status.archive is not None:
+        yield from _of_archive(status.archive)
     if status.state == "stopped":
         return
     spec = load_spec(cluster.directory)
@@ -313,10 +316,22 @@ def _of_gateway(gateway: GatewayProcess) -> Iterator[Sample]:
         durations = Durations(list(REQUESTS_MS), group.buckets, group.sum_ns)
         yield Sample("zcluster_gateway_requests", labels, group.count)
         yield Sample("zcluster_gateway_request_seconds", labels, durations)
-    labels = ("", gateway.name, "gateway")
-    yield Sample("zcluster_process_restarts", labels, gateway.restarts)
-    if gateway.pid is not None:
-        cpu_s, rss_bytes = read_usage(gateway.pid)
+    yield from _of_single_process(gateway.name, gateway.pid, gateway.restarts)
+
+
+def _of_archive(archive: ArchiveStatus) -> Iterator[Sample]:
+    yield Sample("zcluster_archive_up", (), int(archive.state == "running" and not archive.error))
+    yield Sample("zcluster_archive_lag_seconds", (), archive.lag_seconds)
+    yield Sample("zcluster_archive_gaps", (), archive.gaps)
+    yield from _of_single_process("archiver", archive.pid, archive.restarts)
+
+
+def _of_single_process(kind: str, pid: int | None, restarts: int) -> Iterator[Sample]:
+    """Yield the samples of a process that belongs to no node, and is named after its kind."""
+    labels = ("", kind, kind)
+    yield Sample("zcluster_process_restarts", labels, restarts)
+    if pid is not None:
+        cpu_s, rss_bytes = read_usage(pid)
         yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
         yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
 

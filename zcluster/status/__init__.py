@@ -10,6 +10,7 @@
     apps          the state of each deployed service and consumer
     app_problems  why services and consumers do not run
     shared_data   the state and the problems of etcd and NATS, after `up --kv`
+    archive       the state and the problems of the archive
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster

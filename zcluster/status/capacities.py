@@ -147,8 +147,7 @@ def describe_due_restarts(spec: ClusterSpec, supervisor: SupervisorReply) -> lis
     """Return the running processes that were started before a setting changed which they read only at their start."""
     running = {(process.name, process.pid) for process in supervisor.processes}
     running |= {(runner.name, runner.pid) for runner in supervisor.job_runners}
-    if supervisor.gateway is not None:
-        running.add((supervisor.gateway.name, supervisor.gateway.pid))
+    running |= {(process.name, process.pid) for process in (supervisor.gateway, supervisor.archiver) if process}
     return [
         DueSetting(due.process, due.setting, getattr(spec.settings, due.setting, ""))
         for due in spec.due_restarts

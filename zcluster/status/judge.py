@@ -11,12 +11,13 @@ from typing import Final
 from zcluster.base.problems import DISK_FULL, OUT_OF_MEMORY, Fix, Problem, text
 from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
 from zcluster.status.app_problems import explain_apps
+from zcluster.status.archive import explain_archive
 from zcluster.status.capacities import explain_capacities, explain_due_restarts
 from zcluster.status.job_problems import explain_jobs
 from zcluster.status.network import explain_network, in_touch
 from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
 from zcluster.status.shared_data import explain_shared_data
-from zcluster.system.deployments import GATEWAY, JOBS
+from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS
 from zcluster.text import engine_words as words
 
 DATA_PROBLEMS: Final = frozenset(
@@ -124,13 +125,14 @@ def _network_problems(status: Status) -> list[Problem]:
 def _explain(status: Status) -> Findings:
     """Return all problems of a cluster and their fixes, those of its processes first."""
     if status.state == STOPPED:
-        return [Problem("stopped")], [Fix("up")]
+        return [Problem("stopped"), *explain_archive(status.archive)[0]], [Fix("up")]
     parts = (
         _explain_processes(status),
         _explain_data(status),
         _explain_balance(status),
         explain_deployments(status),
         _explain_gateway(status),
+        explain_archive(status.archive),
         _explain_outdated(status),
         explain_due_restarts(status),
     )
@@ -317,7 +319,7 @@ def _explain_outdated(status: Status) -> Findings:
     """Return the warning about processes that an older zcluster started, and the restarts that upgrade them."""
     staying = [node.name for node in status.nodes if node.phase != LEAVING]
     owners = {name.partition(".")[0] for name in status.outdated}  # a worker's node, or "jobs" for a job runner
-    subjects = [name for name in ("supervisor", *staying, "router", JOBS, GATEWAY) if name in owners]
+    subjects = [name for name in ("supervisor", *staying, "router", JOBS, GATEWAY, ARCHIVER) if name in owners]
     if not subjects:
         return [], []
     nodes = [name for name in staying if name in owners]
@@ -330,8 +332,8 @@ def _explain_outdated(status: Status) -> Findings:
         fixes.append(Fix("restart", tuple(nodes)))
     if JOBS in owners:
         fixes.append(Fix("restart", (JOBS,)))
-    if GATEWAY in owners and nodes != staying:
-        fixes.append(Fix("restart", (GATEWAY,)))
+    if nodes != staying:
+        fixes += [Fix("restart", (name,)) for name in (GATEWAY, ARCHIVER) if name in owners]
     running = ", ".join(sorted(set(status.outdated.values())))
     problem = Problem("code_outdated", tuple(subjects), {"running": running, "installed": status.installed_version})
     return [problem], fixes or [Fix("restart", ("router",))]  # any restart replaces an outdated supervisor

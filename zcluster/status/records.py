@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 
 from zcluster.base.problems import ClusterStatus, Fix, Problem
+from zcluster.status.archive import ArchiveStatus
 from zcluster.status.digests import Comparison
 from zcluster.status.network import Network
 from zcluster.status.plain import Record
@@ -319,6 +320,7 @@ class Status(Struct, kw_only=True):
     job_queues: list[QueueInfo] | None = None
     job_runners: list[JobRunner] = []
     gateway: GatewayProcess | None = None
+    archive: ArchiveStatus | None = None
     deployments_ignored: str | None = None
     deployments_inactive: list[Deployment] = []
     services: list[ServiceStatus] = []

@@ -27,7 +27,7 @@ class Durations(Struct):
 
 # -- the supervisor ---------------------------------------------------------------------------------------------------
 class ChildProcess(Struct, kw_only=True):
-    """A replica, a worker or the router.
+    """A replica, a worker, the router or the archiver.
 
     Attributes:
         state: "up", "restarting", "down" (on request) or "failed" (it refuses to start).
@@ -111,6 +111,7 @@ class SupervisorReply(Reply, kw_only=True):
     processes: list[ChildProcess]
     job_runners: list[JobRunner] = []
     gateway: GatewayProcess | None = None
+    archiver: ChildProcess | None = None  # None: the supervisor is of a release without archives
     deployments_ignored: str | None = None
     change: Change | None = None
 

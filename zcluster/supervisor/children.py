@@ -21,7 +21,8 @@ import msgspec
 from zcluster import __version__
 from zcluster.base.types import MS, SECOND
 from zcluster.config import FRESH, ClusterSpec, gateway_url
-from zcluster.errors import InvalidInput
+from zcluster.errors import Error, InvalidInput
+from zcluster.supervisor.archiving import FINISH_ARGUMENT, Finish, with_variables
 from zcluster.supervisor.interpreters import describe_python
 from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
@@ -39,17 +40,17 @@ from zcluster.supervisor.restart import (
     memory_failure,
     unwritten_reason,
 )
-from zcluster.system import deployments, run_files
+from zcluster.system import archive_control, deployments, run_files
 from zcluster.system import process as system
 from zcluster.system.control import CLEANUP, Commands
-from zcluster.system.deployments import GATEWAY, JOBS, Declared, Deployment, Report
+from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS, Declared, Deployment, Report
 from zcluster.system.forking import Forker
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 
 ROUTER: Final = "router"
-STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS, GATEWAY)
+STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS, GATEWAY, ARCHIVER)
 SUPERVISOR_YOUNG_S: Final = 10
 GONE: Final = "removed"
 """Why a node is meant to be down while it is dropped."""
@@ -68,6 +69,7 @@ class DesiredState(msgspec.Struct, kw_only=True):
     boot_id: str = ""
     down: dict[str, Down] = {}
     paused: set[str] = set()
+    writes_refused: bool = False  # by a shutdown, while the archiver finishes
 
 
 class Child:
@@ -154,6 +156,7 @@ class Fleet:
         self.children: dict[str, Child] = {}
         self._add(Child(ROUTER, ROUTER, None))
         self._add(Child(GATEWAY, GATEWAY, None))
+        self._add(Child(ARCHIVER, ARCHIVER, None))
         for node in spec.nodes:
             self.add_node(node.name)
         self.deployments: tuple[Deployment, ...] = ()
@@ -166,12 +169,15 @@ class Fleet:
         self.save_desired()  # so that a new node does not find the data of a removed one with its name
         self.closing = False
         self._stop_others_by: int | None = None  # see `stop_all`
+        self._archive_timeout_ns = 0
+        self._archive_finish: Finish | None = None
         self.memory = MemorySamples()
         self.displaced = False  # the cluster's directory was removed or renamed; its path may now hold another cluster
         marks = {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}
         if owner is not None:
             marks |= {OWNER_VARIABLE: owner, CLEANUP_VARIABLE: CLEANUP}
         self._environment = system.child_environment(**marks)
+        self.archive_variables = archive_control.s3_variables(self._environment)  # credentials: never written
 
     def _add(self, child: Child) -> None:
         self.children[child.name] = child
@@ -272,6 +278,8 @@ class Fleet:
             return child.deployment in self.deployments
         if child.kind == GATEWAY:
             return self.spec.settings.gateway != 0
+        if child.kind == ARCHIVER:
+            return bool(self.spec.settings.archive)
         return child.node is None or (child.node not in self.desired.down and child.node not in self.desired.paused)
 
     def living(self) -> list[Child]:
@@ -352,6 +360,10 @@ class Fleet:
             arguments.append(msgspec.json.encode(brief).decode())
             python = child.deployment.python
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
+        if child.kind == ARCHIVER:
+            environment = with_variables(environment, self.archive_variables)
+            if self.closing:
+                arguments.append(FINISH_ARGUMENT)
         if forker is not None:
             alone = sum(other.kind == child.kind for other in self.children.values()) == 1
             child.process = forker.fork(
@@ -396,7 +408,24 @@ class Fleet:
                 stat = found.stat()
                 child.started = now - int(stat.age_seconds * 1000 if stat else 0) * MS
         self._retire_undeployed()
+        self._resume_archiving()
         return self.living()
+
+    def _resume_archiving(self) -> None:
+        """Undo an earlier supervisor's shutdown, finished or not, and keep the credentials of an adopted archiver."""
+        archive_control.clear_complete(self.spec)
+        if self.desired.writes_refused:
+            self._signal_replicas(archive_control.ACCEPT_WRITES)
+            self.desired.writes_refused = False
+            self.save_desired()
+        archiver = self.children[ARCHIVER].process
+        if archiver is not None:
+            self.archive_variables = archive_control.s3_variables(system.read_environment(archiver.pid, b""))
+
+    def _signal_replicas(self, number: int) -> None:
+        for child in self.children.values():
+            if child.kind == "replica" and child.process is not None:
+                child.process.signal(number)
 
     def end_strays(self, run_ids: set[str]) -> None:
         """Kill processes of this cluster that no run file names, because they would share its sockets and data.
@@ -418,7 +447,12 @@ class Fleet:
             system.kill_pid(pid)
 
     def collect(self, child: Child, now: int) -> str:
-        """Reap a child that has exited, and schedule its restart. Return a description of how it ended."""
+        """Reap a child that has exited, and schedule its restart or continue a shutdown. Describe how it ended."""
+        exit_text = self._reap(child, now)
+        self._continue_stop(now)
+        return exit_text
+
+    def _reap(self, child: Child, now: int) -> str:
         assert child.process is not None
         evidence = self.memory.remove(child.process.pid, now)
         code = child.process.reap()
@@ -435,6 +469,8 @@ class Fleet:
         child.exit_ms = time.time_ns() // MS
         if child.kind in (JOBS, GATEWAY):
             self._collect_reporter(child)
+        elif child.kind == ARCHIVER and self._archive_finish is not None:
+            self._archive_finish.record_exit(code)
         elif self.is_surplus(child):
             del self.children[child.name]
         if child.kind == "worker" and code == EXIT_DATA_REFUSED:
@@ -490,7 +526,6 @@ class Fleet:
         """Finish `collect` for a job runner or the gateway.
 
         Its last report is kept in memory, and the file is removed. A job runner that is not deployed loses its slot.
-        During a shutdown, this exit may allow the remaining processes to be stopped.
         """
         if not self.displaced:
             child.report = deployments.read_report(self.spec.path, child.name)
@@ -498,7 +533,6 @@ class Fleet:
                 deployments.report_path(self.spec.path, child.name).unlink()
         if child.kind == JOBS and child.deployment not in self.deployments:
             del self.children[child.name]
-        self._stop_others()
 
     def _last_words(self, child: Child) -> str:
         """Return the end of its log, unless an earlier run has written that."""
@@ -576,9 +610,11 @@ class Fleet:
         """Ask every child to stop, for good; 0 seconds: SIGKILL.
 
         Job runners and the gateway go first and get half of the time: they need the replicas to finish their work.
+        An archiver is next, and gets `timeout_s` in addition.
         """
         self.closing = True
         if timeout_s <= 0:
+            self._stop_others_by = None
             for child in self.living():
                 self.kill(child, signal.SIGKILL)
             return
@@ -586,14 +622,42 @@ class Fleet:
         for child in (*self.job_runners(), self.children[GATEWAY]):
             self.ask_to_stop(child, now + timeout_ns // 2)
         self._stop_others_by = now + timeout_ns + int(self.extra_grace_s * SECOND)
-        self._stop_others()
+        self._archive_timeout_ns = timeout_ns if self.spec.settings.archive else 0
+        self._continue_stop(now)
 
-    def _stop_others(self) -> None:
-        """Continue `stop_all` once the job runners and the gateway have exited."""
-        if self._stop_others_by is not None and not any(child.kind in (JOBS, GATEWAY) for child in self.living()):
-            for child in self.living():
-                self.ask_to_stop(child, self._stop_others_by)
-            self._stop_others_by = None
+    def _continue_stop(self, now: int) -> None:
+        """Take the next step of `stop_all`, if the processes of the previous step have exited."""
+        if self._stop_others_by is None or any(child.kind in (JOBS, GATEWAY) for child in self.living()):
+            return
+        if self._archive_timeout_ns and self._is_archive_finishing(now):
+            return
+        for child in self.living():
+            self.ask_to_stop(child, self._stop_others_by + self._archive_timeout_ns)
+        self._stop_others_by = None
+
+    def _is_archive_finishing(self, now: int) -> bool:
+        """Have an archiver copy the last writes, and return whether it is still at work. See `archiving`."""
+        if self._archive_finish is None:
+            self._archive_finish = Finish(now + self._archive_timeout_ns)
+            self.desired.writes_refused = True
+            self.save_desired()
+            self._signal_replicas(archive_control.REFUSE_WRITES)
+            self._signal_replicas(signal.SIGCONT)
+        finish = self._archive_finish
+        archiver = self.children[ARCHIVER]
+        if archiver.process is not None and not archiver.asked_to_die:
+            finish.attempts += 1
+            self.ask_to_stop(archiver, finish.deadline)
+        elif archiver.process is None and finish.wants_attempt(now):
+            finish.attempts += 1
+            with suppress(Error, OSError):  # `down` then reports that the archive is incomplete
+                self.start(archiver, now)
+                archiver.asked_to_die = True
+        if archiver.process is not None:
+            archiver.kill_at = finish.deadline
+        elif finish.is_complete:
+            archive_control.mark_complete(self.spec)
+        return archiver.process is not None
 
     def next_deadline(self) -> int | None:
         """Monotonic ns of the next start or SIGKILL that is due."""

@@ -4,6 +4,7 @@ One thread, one poll over pidfds, the control socket, signals and the owner; a t
 idle cluster wakes it twice a minute, to bound the logs and to see that its directory is still there.
 
     ping · status · release · pause · resume  answered at once
+    archive_variables                         likewise
     kill · stop · start · restart · down      answered when done; other requests are served meanwhile
     scale · wipe · configure                  likewise, by `reconcile`
     deploy · undeploy                         likewise, by `deploy`
@@ -47,8 +48,9 @@ from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.system import guests, log_streams, run_files
 from zcluster.system import process as system
+from zcluster.system.archive_control import is_complete
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
-from zcluster.system.deployments import GATEWAY, JOBS, Deployment
+from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS, Deployment
 from zcluster.system.entry import show_name
 from zcluster.system.forking import Forked, Forker
 from zcluster.system.process import Process
@@ -245,7 +247,7 @@ class Supervisor:
             numbers = os.read(self._signals, 64)
             if signal.SIGTERM in numbers or signal.SIGINT in numbers or (signal.SIGHUP in numbers and self.owned):
                 self.note("down", None, code="signal")
-                self.fleet.stop_all(0 if self.spec.ephemeral else 10)
+                self.fleet.stop_all(0 if self.spec.ephemeral and not self.spec.settings.archive else 10)
         if self.owner_fd is not None and self.owner_fd in ready:
             self.abandon()
         self.collect_dead()
@@ -421,9 +423,12 @@ class RequestHandlers:
             "pid": os.getpid(),
             "version": __version__,
             "processes": [
-                fleet.describe(child) for child in fleet.children.values() if child.kind not in (JOBS, GATEWAY)
+                fleet.describe(child)
+                for child in fleet.children.values()
+                if child.kind not in (JOBS, GATEWAY, ARCHIVER)
             ],
             "gateway": fleet.describe_gateway(),
+            "archiver": fleet.describe(fleet.children[ARCHIVER]),
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
             "records_declarations": True,  # `deploy` replaces a supervisor that does not
             "expands_env": True,
@@ -605,6 +610,12 @@ class RequestHandlers:
         self.reconciler.configure(setting, value, balance_paths)
         self.requests.reply(client)
 
+    def archive_variables(self, client: bytes, variables: dict[str, str]) -> None:
+        """Keep these variables of S3 in memory for the archiver's next start, and reply whether they are new."""
+        changed = variables != self.fleet.archive_variables
+        self.fleet.archive_variables = msgspec.convert(variables, dict[str, str])
+        self.requests.reply(client, {"changed": changed})
+
     def wipe(self, client: bytes, node: str, timeout_s: float = 60) -> None:
         self.reconciler.wipe(client, node, timeout_s)
 
@@ -624,8 +635,16 @@ class RequestHandlers:
         """Begin to stop the whole cluster, and reply once every child has exited. The supervisor then exits too."""
         self.note("down", None)
         self.fleet.stop_all(timeout_s)
+        if self.fleet.spec.settings.archive:
+            timeout_s *= 2
         timeout_s += self.fleet.extra_grace_s
-        self.requests.wait_until(client, timeout_s + 10, "down", lambda: not self.fleet.living())
+        self.requests.wait_until(
+            client,
+            timeout_s + 10,
+            "down",
+            lambda: not self.fleet.living(),
+            fields=lambda: {"archived": is_complete(self.fleet.spec)},
+        )
 
     def _running(self, children: list[Child]) -> Callable[[], bool]:
         """Return a check that each child has a process that was not asked to end, or is not meant to run."""
@@ -644,6 +663,7 @@ class RequestHandlers:
         "scale": scale,
         "wipe": wipe,
         "configure": configure,
+        "archive_variables": archive_variables,
         "deploy": deploy,
         "undeploy": undeploy,
         "down": down,
@@ -698,7 +718,7 @@ class Logs:
         """Append an event to `events.jsonl`. Errors are ignored, because a full disk must not stop the supervisor."""
         about = {} if process is None else {"process": process, "pid": pid}
         owner = (process or "").partition(".")[0]
-        node = owner if owner not in ("", "router", JOBS, GATEWAY) else None
+        node = owner if owner not in ("", "router", JOBS, GATEWAY, ARCHIVER) else None
         self._event_log.reopen_if_moved()
         with suppress(OSError):
             os.write(self._events, encode(new_event(event, node, about | facts)))

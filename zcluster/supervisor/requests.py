@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import zmq
 
@@ -29,19 +29,15 @@ BATCH: Final = 64
 """Requests taken at a time, so that a flood of them does not keep the supervisor from its children."""
 
 
-class PendingReply:
+class PendingReply(NamedTuple):
     """A reply that waits for something to become true."""
 
-    __slots__ = ("client", "deadline", "holds", "what", "why")
-
-    def __init__(
-        self, client: bytes, holds: Callable[[], bool], deadline: int, what: str, why: Callable[[], str]
-    ) -> None:
-        self.client = client
-        self.holds = holds
-        self.deadline = deadline
-        self.what = what
-        self.why = why
+    client: bytes
+    holds: Callable[[], bool]
+    deadline: int
+    what: str
+    why: Callable[[], str]
+    fields: Callable[[], dict[str, Any]]
 
 
 class Requests:
@@ -115,12 +111,14 @@ class Requests:
         what: str,
         holds: Callable[[], bool],
         why: Callable[[], str] = lambda: "",
+        fields: Callable[[], dict[str, Any]] = dict,
     ) -> None:
-        """Defer the reply until `holds()` is true, without blocking. `answer_due` sends it.
+        """Defer the reply until `holds()` is true, without blocking. `answer_due` sends it, with `fields()`.
 
         After `timeout_s`, the client gets a `Timeout` that names `what` and includes the text of `why()`.
         """
-        self.pending.append(PendingReply(client, holds, time.monotonic_ns() + int(timeout_s * SECOND), what, why))
+        deadline = time.monotonic_ns() + int(timeout_s * SECOND)
+        self.pending.append(PendingReply(client, holds, deadline, what, why, fields))
 
     def answer_due(self) -> None:
         """Send each deferred reply whose condition now holds, and a `Timeout` for each whose deadline has passed."""
@@ -128,7 +126,7 @@ class Requests:
         waiting, self.pending = self.pending, []
         for one in waiting:
             if one.holds():
-                self.reply(one.client)
+                self.reply(one.client, one.fields())
             elif now >= one.deadline:
                 why = one.why()
                 reason = f" ({why})" if why else ""

@@ -39,7 +39,14 @@ FULL_AGAIN_MS: Final = 5_000
 QUICK_DEATH_MS: Final = 5_000
 """Dying sooner than this after the start counts towards the back-off; living longer clears it."""
 DELAY_MS_FIRST: Final = 50
-DELAY_MS_MAX: Final = {"replica": 3_000, "worker": 1_000, "router": 1_000, "jobs": 1_000, "gateway": 1_000}
+DELAY_MS_MAX: Final = {
+    "replica": 3_000,
+    "worker": 1_000,
+    "router": 1_000,
+    "jobs": 1_000,
+    "gateway": 1_000,
+    "archiver": 1_000,
+}
 IMPORT_AGAIN_MS: Final = 5_000
 """The pause before a job runner that could not import its modules, or could not be started, is tried again."""
 

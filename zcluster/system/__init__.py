@@ -9,6 +9,8 @@
     deployments  the job modules for which the supervisor keeps a job runner, and their file
     request_counts
                  the gateway's counts of requests, and their file
+    archive_control
+                 the signals, variables and mark by which other processes support the archiver
     ports        where the sockets of a cluster with `--transport tcp` listen
     ask          one question to replicas or the router, answered in bounded time
     control      the supervisor's process: how it is started, and what errors it reports

@@ -147,11 +147,11 @@ def test_lost_run_file_is_rewritten(home: Path) -> None:
 def test_add_and_remove_node(home: Path) -> None:
     spec = directory.create("c", make_settings(nodes=2, workers=1))
     fleet = Fleet(spec, owner=None, commands={})
-    assert list(fleet.children) == ["n1", "n2", "router", "n1.w1", "n2.w1", "gateway"]
+    assert list(fleet.children) == ["n1", "n2", "router", "n1.w1", "n2.w1", "gateway", "archiver"]
     fleet.add_node("n3")
-    assert list(fleet.children) == ["n1", "n2", "n3", "router", "n1.w1", "n2.w1", "n3.w1", "gateway"]
+    assert list(fleet.children) == ["n1", "n2", "n3", "router", "n1.w1", "n2.w1", "n3.w1", "gateway", "archiver"]
     fleet.remove_node("n2")
-    assert list(fleet.children) == ["n1", "n3", "router", "n1.w1", "n3.w1", "gateway"]
+    assert list(fleet.children) == ["n1", "n3", "router", "n1.w1", "n3.w1", "gateway", "archiver"]
 
 
 def test_desired_state_ends_with_node(home: Path) -> None:

@@ -63,6 +63,7 @@ class FakeUp:
             "started": [],
             "resumed": [],
             "gateway_changed": False,
+            "archive_changed": False,
             **self.changed,
         }
         return self.cluster, report | {"format": 1, "nodes": plain([a_node("n1"), a_node("n2", usage=Usage(500.0))])}

@@ -15,14 +15,23 @@ import reprlib
 import shlex
 import tomllib
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
 from zcluster.cli.shared.app import App
-from zcluster.cli.shared.arguments import parse_size
-from zcluster.config import Settings, decode_text, find_directory, load_spec, make_settings, user_directory
+from zcluster.cli.shared.arguments import parse_duration, parse_size
+from zcluster.config import (
+    Settings,
+    archive_address,
+    decode_text,
+    find_directory,
+    load_spec,
+    make_settings,
+    user_directory,
+)
 from zcluster.errors import Error, InvalidInput
 from zcluster.system.inputs import read_limited
 from zcluster.system.setting_changes import NEVER
@@ -77,9 +86,10 @@ def gather(
             found[key] = Sourced(value, FLAG, explicit=True)
     for key, sourced in found.items():  # each by itself, so that the message can say where it came from
         try:
-            make_settings(**_with_partner(key, sourced.value, found))
+            checked = make_settings(**_with_partner(key, sourced.value, found))
         except InvalidInput as error:
             raise InvalidInput(str(error) if sourced.origin == FLAG else f"{sourced.origin}: {error}") from None
+        found[key] = sourced._replace(value=getattr(checked, key))
     return found
 
 
@@ -122,6 +132,11 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
         elif type(value) is not kinds[key]:
             wanted = "a whole number" if kinds[key] is int else "text in quotes"
             raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
+        elif key == "archive":
+            try:
+                content[key] = archive_address(value, path.parent)
+            except InvalidInput as error:
+                raise InvalidInput(f"{path}: {error}") from None
     return content
 
 
@@ -163,6 +178,11 @@ def _parse_size(origin: str, text: str) -> int:
 def _parse(setting: str, origin: str, text: str) -> Any:
     if _is_size(setting):
         return _parse_size(origin, text)
+    if setting.endswith("_seconds"):
+        with suppress(ValueError):
+            seconds = float(parse_duration(text))
+            if seconds.is_integer():
+                return int(seconds)
     if _kinds()[setting] is int:
         try:
             return int(text)
@@ -187,6 +207,8 @@ def parse_value(setting: str, text: str) -> Any:
         InvalidInput: There is no such setting, or the text is not the size or whole number that it needs.
     """
     check_known(setting)
+    if setting == "archive":
+        return archive_address(text)
     return _parse(setting, setting, text)
 
 

@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.cli.shared.app import App
+from zcluster.cli.shared.archiving import warn_of_failing_archive
 from zcluster.cli.shared.environments import warn_of_temporary_environment
 from zcluster.text import engine_words as words
 from zcluster.text.formatting import plural
@@ -47,6 +48,8 @@ class StepReporter:
 
 def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float, foreground: bool = False) -> None:
     """Print the summary of `up`, with next steps that can be pasted."""
+    if report.get("archive"):
+        warn_of_failing_archive(app, cluster)
     app.clear_transient()
     if app.quiet:
         return
@@ -61,6 +64,8 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
         changes = [f"{' '.join(report[key])} {what}" for key, what in done if report[key]]
         if report["gateway_changed"]:
             changes.append("its gateway was changed")
+        if report["archive_changed"]:
+            changes.append("its archive was changed")
         what = f"was running; {', '.join(changes)}" if changes else "is already running; nothing changed"
         app.show(f'Cluster "{cluster.name}" {what}   {engine}')
     else:
@@ -76,6 +81,8 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
         app.show(f"  Data       {addresses}   ({'shared' if addresses.streams else 'shared; no streams'})")
     else:
         app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
+    if report.get("archive"):
+        app.show(f"  Archive    {_short(report['archive'])}")
     if foreground or _is_in_service(cluster):
         app.show(f"\nSee:  {app.command} status")
         return

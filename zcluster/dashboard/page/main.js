@@ -13,6 +13,7 @@ function drawHead() {
     document.title = `${cluster}: ${STATES[state.state]}`;
     const leads = state.leader ? `${state.leader_word} ${state.leader}` : `no ${state.leader_word}`;
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
+    if (!stopped && state.archive) $("facts").textContent += ` · archive ${state.archive}`;
   }
   const text = stopped ? "The cluster is stopped; its data is kept" : problems.join(".\n");
   $("advice").className = problems.length && !stopped ? "warns" : "";

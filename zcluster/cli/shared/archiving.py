@@ -1,0 +1,62 @@
+"""Tell the user about the archive when a cluster starts or stops."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from zcluster.cli.shared.app import App
+
+if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
+    from zcluster.config import ClusterSpec
+
+FIRST_REPORT_S: Final = 5.0
+LOOK_S: Final = 0.05
+
+
+def warn_of_failing_archive(app: App, cluster: Cluster) -> None:
+    """Wait a moment for the running archiver's first success or failure, and warn unless it is a success."""
+    from zcluster.system import archive_progress
+    from zcluster.system.deployments import ARCHIVER
+    from zcluster.text.escaping import escape
+
+    target = cluster.spec.settings.archive
+    if not target or not cluster.running:
+        return
+    app.transient("   waiting for the archiver …")
+    problem = "it has not stored everything yet"
+    give_up = time.monotonic() + FIRST_REPORT_S
+    while time.monotonic() < give_up:
+        archiver = cluster.identity(ARCHIVER)
+        progress = archive_progress.read(cluster.directory, target)
+        if progress is not None and progress.error:
+            problem = progress.error  # it may be that of an earlier archiver
+        elif progress is not None and archiver is not None and progress.complete_ms >= archiver.started_ms:
+            return
+        time.sleep(LOOK_S)
+    app.warn(escape(f"the archive {target} is not up to date: {problem}. See: {app.command} status"))
+
+
+def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
+    from zcluster.system.archive_control import describe_incomplete
+
+    if spec.path.exists() and (warning := describe_incomplete(spec)):
+        app.warn(warning)
+
+
+def announce_stop(app: App, name: str, timeout: float) -> None:
+    """Show what `down` is about to wait for. Warn where no archiver will finish: in a kill, or in a stopped cluster."""
+    from zcluster.admin.cluster import Cluster
+    from zcluster.config import find_directory
+    from zcluster.errors import Error
+
+    work = f"stopping {name}"
+    with suppress(Error, OSError):  # a damaged cluster can still be stopped
+        cluster = Cluster(find_directory(name))
+        if timeout <= 0 or not cluster.running:
+            warn_of_incomplete_archive(app, cluster.spec)
+        elif cluster.spec.settings.archive:
+            work += f", and archiving its last writes for up to {timeout:g}s"
+    app.transient(f"   {work} …")

@@ -1,0 +1,59 @@
+"""The part of a status that concerns the archive. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from zcluster.base.problems import Fix, Problem
+from zcluster.system.deployments import ARCHIVER
+from zcluster.text.formatting import age_text
+
+PROMISED_S: Final = 10.0
+
+
+class ArchiveStatus(Struct, kw_only=True):
+    """A cluster's archive and its archiver.
+
+    Attributes:
+        state: of the archiver: "running", "paused", "down", "stopped" with the cluster, or "unsupported" by the
+            running supervisor.
+        index: every write up to this entry can be restored; 0 until the first base is stored.
+        lag_seconds: the age of the oldest write that is not archived, or 0. If no node can tell, an upper bound.
+        gaps: how many spans of time cannot be restored.
+        error: the last error, until the archiver has overcome it.
+    """
+
+    target: str
+    state: str
+    index: int = 0
+    lag_seconds: float = 0.0
+    gaps: int = 0
+    error: str | None = None
+    pid: int | None = None
+    restarts: int = 0
+
+    @property
+    def lag_text(self) -> str:
+        if not self.lag_seconds:
+            return "up to date"
+        return f"{age_text(max(1.0, self.lag_seconds))} behind"
+
+
+def explain_archive(archive: ArchiveStatus | None) -> tuple[list[Problem], list[Fix]]:
+    """Return the problems of an archive that fails or is behind, and the fix."""
+    if archive is None:
+        return [], []
+    problems = []
+    if archive.lag_seconds > PROMISED_S or (archive.lag_seconds and archive.state == "stopped"):
+        facts = {"seconds": archive.lag_seconds, "age": age_text(archive.lag_seconds)}
+        problems.append(Problem("archive_behind", (), facts))
+    reason, fix = archive.error, Fix("logs", (ARCHIVER,))
+    if archive.state == "paused":
+        reason, fix = "it is paused", Fix("resume", (ARCHIVER,))
+    elif archive.state == "unsupported":
+        reason, fix = "the supervisor is of an older release", Fix("restart")
+    if reason:
+        problems.append(Problem("archiver_failed", (), {"reason": reason}))
+    return problems, [fix] if problems else []

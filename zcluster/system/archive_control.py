@@ -1,0 +1,49 @@
+"""The conventions by which commands, the supervisor and the replicas support the archiver."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from zcluster.config import ClusterSpec
+from zcluster.system import archive_progress
+
+REFUSE_WRITES: Final = signal.SIGUSR1
+"""Tells a replica that the cluster is stopping. One that has no handler yet dies, and acknowledges nothing either."""
+ACCEPT_WRITES: Final = signal.SIGUSR2
+COMPLETE_FILE: Final = "archive.complete"
+"""In a stopped cluster's directory: holds the address of an archive that has all of the cluster's writes."""
+
+
+def s3_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if name.startswith("AWS_")}
+
+
+def mark_complete(spec: ClusterSpec) -> None:
+    with suppress(OSError):  # without the mark, `down` warns
+        (spec.path / COMPLETE_FILE).write_bytes(os.fsencode(spec.settings.archive))
+
+
+def clear_complete(spec: ClusterSpec) -> None:
+    with suppress(OSError):  # on a read-only disk, the cluster takes no writes either
+        (spec.path / COMPLETE_FILE).unlink()
+
+
+def is_complete(spec: ClusterSpec) -> bool:
+    """Whether the cluster's last run has ended with all of its writes in the archive."""
+    try:
+        return (spec.path / COMPLETE_FILE).read_bytes() == os.fsencode(spec.settings.archive)
+    except OSError:
+        return False
+
+
+def describe_incomplete(spec: ClusterSpec) -> str | None:
+    """Return a warning if a stopped cluster has an archive that is not known to hold all of its writes."""
+    if not spec.settings.archive or is_complete(spec):
+        return None
+    progress = archive_progress.read(spec.path, spec.settings.archive)
+    reason = f" ({progress.error})" if progress is not None and progress.error else ""
+    return f"the last writes of cluster {spec.name!r} may NOT be in its archive {spec.settings.archive}{reason}"
