@@ -558,10 +558,12 @@ class QueueLoop:
             return Lost(str(error), charged=not str(error).endswith(STOPPED_ON_PURPOSE))
         if not isinstance(error, CancelledError):
             return self._unstartable(entry, error)
-        if run.stopped or self._interrupting:
+        if run.state in ("stopped", "recalled and stopped") or self._interrupting:
             return Lost("stopped", charged=False)
-        if run.recalled:
+        if run.state == "recalled":
             return NotStarted()
+        if run.outcome is not None:  # `_on_refusal` has already failed the run
+            return run.outcome
         return Raised("CancelledError: its task was cancelled", "concurrent.futures.CancelledError", final=True)
 
     def _unstartable(self, entry: Entry, error: BaseException) -> NotStarted:

@@ -142,9 +142,9 @@ class Peers:
         for job_id, run in parked.items():
             count = self._given_back.get(job_id, 0)
             has_free_peer = not blocked.issuperset(self.sharers.get(run.function, ()))
-            if has_free_peer and not run.recalled and now >= run.since + PARK_AFTER * 2**count:
+            if has_free_peer and run.allows("recall") and now >= run.since + PARK_AFTER * 2**count:
                 self._given_back[job_id] = count + 1
-                run.recalled = True
+                run.apply("recall")
                 yield job_id
 
     def has_stopped(self, runner_id: str, now: int) -> bool:

@@ -1,12 +1,13 @@
 """The runs of one job runner in one queue: how many more the workers can take, and which to start or give back. Pure.
 
 A run follows its job's record. It starts once the record names this job runner, and is stopped when it no longer does.
+`RunState` names the states of a run, and `TRANSITIONS` lists the events that change them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -24,6 +25,26 @@ PARK_AFTER: Final = FRESH_CLAIM + 10 * MS
 SHARED: Final = ""
 """The lane of the workers. A function with `overlap` has processes of its own, and so a lane with its name."""
 
+RunState = Literal["submitted", "recalled", "stopped", "recalled and stopped", "finished"]
+"""The state of a run in its job runner.
+
+    submitted              its task waits for a worker, or runs
+    recalled               its task is being cancelled unless it has begun, so that the claim can be given back
+    stopped                its task is being cancelled in any case, because the job's record no longer wants it
+    recalled and stopped   both were requested, and the stop decides the outcome
+    finished               it has an outcome, and stays until the job's record no longer names this job runner
+"""
+RunEvent = Literal["recall", "stop", "finish"]
+
+TRANSITIONS: Final[Mapping[RunState, Mapping[RunEvent, RunState]]] = {
+    "submitted": {"recall": "recalled", "stop": "stopped", "finish": "finished"},
+    "recalled": {"stop": "recalled and stopped", "finish": "finished"},
+    "stopped": {"recall": "recalled and stopped", "finish": "finished"},
+    "recalled and stopped": {"finish": "finished"},
+    "finished": {},
+}
+"""State -> event -> next state. Each event happens to a run at most once."""
+
 
 class Actions(NamedTuple):
     """The tasks to submit and to cancel. A run in `recall` is cancelled only if it has not started."""
@@ -40,23 +61,32 @@ class LocalRun(msgspec.Struct, gc=False):
     weight: int
     since: int
     claim: Entry
-    outcome: Outcome | None = None
+    state: RunState = "submitted"
+    outcome: Outcome | None = None  # set once it is finished
     duration: int = 0
     ended: int = 0
-    stopped: bool = False
-    recalled: bool = False
+
+    def allows(self, event: RunEvent) -> bool:
+        return event in TRANSITIONS[self.state]
+
+    def apply(self, event: RunEvent) -> None:
+        """Move to the next state. The present one must allow the event."""
+        self.state = TRANSITIONS[self.state][event]
 
 
 class Workload:
     """A job runner's claims.
+
+    Parking is a state of the job's record, and can go with any state of an unfinished run. A run that waits for a
+    worker passes through `overdue`, `not_begun` and `claims_to_park`, and is in `parked` once its record says so.
 
     Args:
         jobs: the backlog's.
 
     Attributes:
         runs: by job id, oldest first.
-        finished: those of them that have an outcome.
-        parked: those without one whose claim is parked.
+        finished: an index of the finished runs.
+        parked: an index of the unfinished runs whose claim is parked.
         touched: the jobs whose record and run may disagree.
         lanes: function -> its lane.
     """
@@ -76,7 +106,7 @@ class Workload:
         self._jobs = jobs
         self._durations: dict[str, int] = {}
         self._unchecked: dict[str, LocalRun] = {}  # runs that may not have begun, oldest first
-        self._not_begun: dict[str, LocalRun] = {}
+        self._not_begun: dict[str, LocalRun] = {}  # runs whose claim is to be parked
         self._is_draining = self._recall_all = False
 
     def weight(self, function: str) -> int:
@@ -111,7 +141,8 @@ class Workload:
         The run stays in `runs` until its job's record no longer names this job runner.
         """
         run = self.runs[job_id]
-        if run.outcome is None:
+        if run.allows("finish"):  # or else an error replaces an outcome that the store has refused
+            run.apply("finish")
             self._loads[self.lanes[run.function]] -= run.weight
             self._unchecked.pop(job_id, None)
         run.outcome = outcome
@@ -134,7 +165,7 @@ class Workload:
             if entry is not None and entry.record.runner != self._runner_id:
                 entry = None
             is_wanted = entry is not None and (entry.record.state == "running" or entry.record.parked)
-            if entry is not None and entry.record.parked and run is not None and run.outcome is None:
+            if entry is not None and entry.record.parked and run is not None and run.state != "finished":
                 self.parked[job_id] = run
             elif self.parked:
                 self.parked.pop(job_id, None)
@@ -144,10 +175,10 @@ class Workload:
                     actions.start.append(entry)
                 else:
                     self.finish(job_id, NotStarted())
-            elif run is not None and run.outcome is not None and entry is None:
+            elif run is not None and run.state == "finished" and entry is None:
                 del self.runs[job_id], self.finished[job_id]
-            elif run is not None and run.outcome is None and not is_wanted and not run.stopped:
-                run.stopped = True
+            elif run is not None and not is_wanted and run.allows("stop"):
+                run.apply("stop")
                 actions.stop.append(job_id)
         if self._recall_all or now >= self._stuck_at():
             actions.recall.extend(self._recall())
@@ -170,7 +201,7 @@ class Workload:
     def _stuck_at(self) -> int:
         """Return the time at which the oldest job that was claimed as a short one is overdue."""
         for run in self.runs.values():
-            if run.weight < SLOT and run.outcome is None:
+            if run.weight < SLOT and run.state != "finished":
                 return run.since + STUCK
         return NEVER
 
@@ -180,9 +211,10 @@ class Workload:
         Each counts as a full SLOT from now on, and the estimated duration of its function is forgotten.
         """
         for job_id, run in self.runs.items():
-            if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
+            if run.allows("recall") and (self._recall_all or run.weight < SLOT):
                 self._loads[self.lanes[run.function]] += SLOT - run.weight
-                run.weight, run.recalled = SLOT, True
+                run.weight = SLOT
+                run.apply("recall")
                 self._durations.pop(run.function, None)
                 yield job_id
         self._recall_all = False
@@ -209,16 +241,16 @@ class Workload:
     def claims_to_park(self) -> list[Entry]:
         """Return the claims of the runs that wait for a worker. Forget those that have changed or ended since."""
         waiting = self._not_begun.items()
-        self._not_begun = {job_id: run for job_id, run in waiting if run.claim.current and run.outcome is None}
+        self._not_begun = {job_id: run for job_id, run in waiting if run.claim.current and run.state != "finished"}
         return [run.claim for run in self._not_begun.values()]
 
     def recall_parked(self, priority: float) -> list[str]:
         """Give back the parked claims below this priority, and those that stand before a more urgent run."""
         recalled = []
         for job_id, run in reversed(self.runs.items()):
-            if run.outcome is None and not run.recalled and self.lanes[run.function] == SHARED:
+            if run.allows("recall") and self.lanes[run.function] == SHARED:
                 if job_id in self.parked and run.claim.record.priority < priority:
-                    run.recalled = True
+                    run.apply("recall")
                     recalled.append(job_id)
                 priority = max(priority, run.claim.record.priority)
         return recalled[::-1]
