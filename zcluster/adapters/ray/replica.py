@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from enum import Enum, auto
 from functools import partial
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, NamedTuple
@@ -35,6 +36,17 @@ from zcluster.shipping.payload import dump_exception
 
 class HandedBack:
     """The result of a call that a draining replica has not begun."""
+
+
+class _State(Enum):
+    """Which calls a replica takes. The keeper's probes move it down this list, and never back."""
+
+    SERVING = auto()
+    """It takes every call."""
+    RETIRED = auto()
+    """It takes only the calls of its own release's replicas, which may need it to finish theirs."""
+    DRAINING = auto()
+    """It finishes the calls that have begun, and hands back all others."""
 
 
 class _Accepted:
@@ -82,8 +94,8 @@ class RayReplica:
         self._program = blueprint.program
         self._room = asyncio.Semaphore(blueprint.max_ongoing or sys.maxsize)
         self._accepted: set[_Accepted] = set()
-        self._earlier: set[_Accepted] | None = None  # the calls that it had when it retired; None until then
-        self._is_draining = False
+        self._state = _State.SERVING
+        self._earlier: set[_Accepted] = set()  # the calls that it had when it left SERVING
 
     async def call(
         self,
@@ -153,7 +165,18 @@ class RayReplica:
 
     def _refuses(self, program: str) -> bool:
         """Return whether a call is handed back: any while draining, and that of another release once retired."""
-        return self._is_draining or (self._earlier is not None and program != self._program)
+        if self._state is _State.RETIRED:
+            return program != self._program
+        return self._state is _State.DRAINING
+
+    def _stop_serving(self, state: _State) -> None:
+        """Become RETIRED or DRAINING, and hand back the waiting calls that are refused from now on."""
+        if self._state is _State.SERVING:
+            self._earlier = set(self._accepted)
+        if self._state is not _State.DRAINING:
+            self._state = state
+        for collector in self._collectors.values():
+            collector.hand_back()
 
     async def _run(self, method: str, function: Callable[[], Any]) -> Any:
         """Call a function where the instance lives, and await its result if that is a coroutine."""
@@ -199,13 +222,11 @@ class RayReplica:
 
     async def probe(self, question: Question) -> Reading:
         """Answer the keeper with a reading. "retire" and "drain" also hand back waiting calls; see `Question`."""
-        self._is_draining |= question == "drain"
-        if question in ("retire", "drain"):
-            if self._earlier is None:
-                self._earlier = set(self._accepted)
-            for collector in self._collectors.values():
-                collector.hand_back()
-        if self._is_draining and not self._meter.load:  # the keeper now ends this replica
+        if question == "retire":
+            self._stop_serving(_State.RETIRED)
+        elif question == "drain":
+            self._stop_serving(_State.DRAINING)
+        if self._state is _State.DRAINING and not self._meter.load:  # the keeper now ends this replica
             self._error_log.end_period()
         self._was_called.set()  # an earlier probe waits no longer
         if question == "when called" and not self._meter.load:
@@ -213,7 +234,7 @@ class RayReplica:
             await self._was_called.wait()
         reading = self._meter.read(os.getpid())
         began_at, longest = min(list(self._running.values()), default=(reading.at_ns, ""))
-        earlier = len(self._accepted.intersection(self._earlier or ()))
+        earlier = len(self._accepted & self._earlier)
         return msgspec.structs.replace(reading, longest_ns=reading.at_ns - began_at, longest=longest, earlier=earlier)
 
 
