@@ -144,38 +144,49 @@ def job(
         WrongType: The decorated object is not a function or is a generator, or an option has an unsuitable type.
     """
     spec = JobSpec(
-        "" if name is None else options.checked_name("name", name),
-        options.checked_queue(queue),
-        options.checked_integer("priority", priority),
-        options.checked_integer("retries", retries, 0),
-        options.checked_duration("backoff", backoff),
-        0 if timeout is None else options.checked_duration("timeout", timeout),
-        0 if concurrency is None else options.checked_integer("concurrency", concurrency, 1),
-        None if rate is None else options.checked_rate(rate),
-        options.checked_flag("rerun", rerun),
-        options.checked_duration("keep", keep),
-        None if keep_failed is None else options.checked_duration("keep_failed", keep_failed),
-        None if retry_on is None else options.checked_exceptions("retry_on", retry_on),
-        None if backoff_max is None else options.checked_duration("backoff_max", backoff_max),
-        options.checked_fraction("jitter", jitter),
-        options.checked_integer("overlap", overlap, 1),
-        options.checked_limit("expires", expires),
-        options.checked_flag("hide_arguments", hide_arguments),
-        checked_schedule(cron, every, timezone),
+        name="" if name is None else options.checked_name("name", name),
+        queue=options.checked_queue(queue),
+        priority=options.checked_integer("priority", priority),
+        timeout=0 if timeout is None else options.checked_duration("timeout", timeout),
+        concurrency=0 if concurrency is None else options.checked_integer("concurrency", concurrency, 1),
+        rate=None if rate is None else options.checked_rate(rate),
+        rerun=options.checked_flag("rerun", rerun),
+        keep=options.checked_duration("keep", keep),
+        keep_failed=None if keep_failed is None else options.checked_duration("keep_failed", keep_failed),
+        overlap=options.checked_integer("overlap", overlap, 1),
+        expires=options.checked_limit("expires", expires),
+        hide_arguments=options.checked_flag("hide_arguments", hide_arguments),
+        schedule=checked_schedule(cron, every, timezone),
     )
-    _check_retries(spec)
+    spec = _with_retries(spec, retries, backoff, retry_on, backoff_max, jitter)
     if function is None:
         return partial(_decorate, spec)
     return _decorate(spec, function)
 
 
-def _check_retries(spec: JobSpec) -> None:
+def _with_retries(
+    spec: JobSpec,
+    retries: int,
+    backoff: Duration,
+    retry_on: Exceptions | None,
+    backoff_max: Duration | None,
+    jitter: float,
+) -> JobSpec:
+    """Check the options for retries, alone and together, and return the spec with them."""
+    spec = spec._replace(
+        retries=options.checked_integer("retries", retries, 0),
+        backoff=options.checked_duration("backoff", backoff),
+        retry_on=None if retry_on is None else options.checked_exceptions("retry_on", retry_on),
+        backoff_max=None if backoff_max is None else options.checked_duration("backoff_max", backoff_max),
+        jitter=options.checked_fraction("jitter", jitter),
+    )
     if spec.retry_on and not spec.retries:
         raise InvalidInput("retry_on has no effect without retries; add retries=, such as retries=3")
     if spec.backoff_max is not None and spec.backoff_max < spec.backoff:
         raise InvalidInput("backoff_max must be at least backoff, which is the first wait")
     if (spec.backoff_max or spec.jitter) and not spec.backoff:
         raise InvalidInput("backoff_max and jitter have no effect without backoff; add backoff=, such as backoff=1")
+    return spec
 
 
 def _decorate(spec: JobSpec, function: F) -> F:

@@ -140,14 +140,19 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         make_replica=make_replica,
         new_machine=new_machine,
     )
+    _resume_garbage_collection()
+    log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
+    recovered.entries.clear()  # the core has them, and decides how long they stay in memory
+    return server
+
+
+def _resume_garbage_collection() -> None:
+    """Free the garbage of the start, and exempt all that remains from later collections."""
     platform.trim_heap(keep_buffers=True)
     gc.collect()
     gc.freeze()
     gc.enable()
     gc.set_threshold(50_000, 20, 50)
-    log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
-    recovered.entries.clear()  # the core has them, and decides how long they stay in memory
-    return server
 
 
 if __name__ == "__main__":
