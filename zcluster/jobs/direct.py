@@ -45,7 +45,10 @@ def current_job() -> Run:
 def _direct_run() -> Run | None:
     """Return the Run of the innermost job function or Django task on the caller's stack, if there is one.
 
-    It is kept among the locals of that call, so that it lasts exactly as long.
+    It is kept among the locals of that call, so that it lasts exactly as long. A table could not do that. Nothing
+    reports the call's end, because `job` returns the function itself, and a frame takes no weak reference. A table of
+    frames would keep their variables alive, such as a file that is not flushed yet. A table of their ids would give
+    one Run to several calls, because Python reuses the ids.
     """
     functions = {getattr(inspect.unwrap(function), "__code__", None): function for function in list(defined.values())}
     frame: FrameType | None = inspect.currentframe()

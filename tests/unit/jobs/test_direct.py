@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -43,6 +44,15 @@ def test_steps_and_children_run_inline_and_nothing_waits() -> None:
     with pytest.raises(zcluster.JobFailed, match="ZeroDivisionError"):
         order(charge, 0)
     assert calling(lambda run: run.id) != calling(lambda run: run.id)
+
+
+def test_a_direct_call_frees_its_run_and_its_variables_when_it_returns() -> None:
+    @zcluster.job
+    def collect() -> list:
+        variable = {"item"}
+        return [weakref.ref(variable), weakref.ref(zcluster.current_job())]
+
+    assert [reference() for reference in collect()] == [None, None]
 
 
 def test_a_named_child_with_options_runs_inline() -> None:
