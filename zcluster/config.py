@@ -270,7 +270,7 @@ def parse_durability(text: str) -> tuple[str, int]:
     """Parse a durability setting into ("fsync", 0), ("interval", milliseconds) or ("none", 0).
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The text has another form, or the interval is not between 1 ms and 60 s.
     """
     if text in ("fsync", "none"):
         return text, 0
@@ -327,7 +327,7 @@ def _check_balance(balance: object) -> None:
     """Check the form of the setting. `tasks.balancing` checks that a user's policy exists.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: It is neither a built-in policy nor a `module:function` that another process could import.
     """
     if balance in BALANCERS:
         return
@@ -369,7 +369,7 @@ def make_settings(**values: Any) -> Settings:
     """Settings from keyword values; everything is checked here and nowhere else.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: A setting is unknown or out of range, or the heartbeat is too slow for the election timeout.
     """
     unknown = sorted(set(values) - set(Settings.__struct_fields__))
     if unknown:
@@ -405,7 +405,7 @@ def check_accept_quorum(settings: Settings) -> None:
     """Whether the settings of a cluster go together: each by itself is sound.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: `accept_quorum` is set without Paxos, or exceeds the number of nodes.
     """
     if settings.accept_quorum and settings.engine != "paxos":
         raise InvalidInput(
@@ -435,7 +435,7 @@ def check_name(name: str) -> str:
     """A cluster name is a file name of at most 64 plain characters.
 
     Raises:
-        InvalidInput: The input is invalid.
+        InvalidInput: The name is too long, has other characters, or does not begin with a letter or digit.
     """
     if not isinstance(name, str) or not _NAME.match(name):
         if isinstance(name, str) and "@" in name:
@@ -530,7 +530,7 @@ def socket_directory(cluster_directory: Path, group: str = "") -> Path:
     Raises:
         PathTooLong: A socket path is too long for the operating system.
         InvalidInput: It belongs to another user.
-        OSError: A system call failed.
+        OSError: None of the possible directories can be created.
     """
     refusals: list[Exception] = []
     paths = _socket_directories(cluster_directory)
@@ -592,8 +592,8 @@ def make_socket_directory(directory: Path, group: str) -> None:
     """Create a socket directory for the owner and a group, if any.
 
     Raises:
-        InvalidInput: The input is invalid.
-        OSError: A system call failed.
+        InvalidInput: The directory or its parent belongs to another user.
+        OSError: The directory cannot be created, or its permissions cannot be set.
     """
     if not group:
         make_private(directory)
@@ -638,7 +638,7 @@ def _decode(text: str) -> ClusterSpec:
 
     Raises:
         msgspec.MsgspecError: The data is malformed.
-        TypeError: A value has the wrong type.
+        TypeError: `changed_limits` names an unknown setting.
     """
     spec = msgspec.json.decode(text, type=ClusterSpec)
     changed_limits = msgspec.convert(msgspec.json.decode(text).get("changed_limits", {}), dict[str, int])
@@ -669,7 +669,7 @@ def write_durably(path: Path, content: bytes) -> None:
     """Replace a file atomically, and sync it and its directory.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The file cannot be written, renamed or synced.
     """
     temporary = path.with_suffix(".tmp")
     with open(temporary, "wb") as file:
@@ -685,7 +685,7 @@ def sync_directory(directory: Path) -> None:
     """Make the names in a directory durable.
 
     Raises:
-        OSError: A system call failed.
+        OSError: The directory cannot be opened or synced.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -699,7 +699,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
 
     Raises:
         NotRunning: No such cluster.
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote the file.
         InvalidInput: Damaged, or not ours.
     """
     path = PosixPath(directory) / "cluster.json"

@@ -184,7 +184,7 @@ class Control:
         Raises:
             NotRunning: The cluster has been removed meanwhile.
             Conflict: A setting cannot change.
-            InvalidInput: A setting is invalid.
+            InvalidInput: A setting is unknown or out of range.
             Error: The supervisor could not start.
         """
         return self._prepare_stopped(settings_given, lambda: self.start(owner=owner), data)
@@ -472,7 +472,7 @@ class Access(metaclass=HidesInternals):
 
     Raises:
         NotRunning: There is none.
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote its cluster.json.
         InvalidInput: Its cluster.json is damaged.
     """
 

@@ -57,7 +57,7 @@ class Cluster(Access):
 
     Raises:
         NotRunning: There is no such cluster.
-        FormatTooNew: The data was written by a newer version of zcluster.
+        FormatTooNew: A newer zcluster wrote its cluster.json.
         InvalidInput: Its cluster.json is damaged.
     """
 
@@ -107,7 +107,7 @@ class Cluster(Access):
         """Wait until there is a leader, and return it.
 
         Raises:
-            Timeout: A TimeoutError.
+            Timeout: There is still no leader after `timeout` seconds.
         """
         return self.nodes[self.wait_leader_name(timeout)]
 
@@ -535,7 +535,7 @@ class Cluster(Access):
             NoQuorum: No majority of the nodes is reachable.
             Timeout: The leader did not answer, or no node wrote a checkpoint, in time.
             InvalidInput: `node` is unknown, or `path` exists and is not a regular file.
-            StorageError: Stored data cannot be read or written.
+            StorageError: The file cannot be written, as on a full disk.
         """
         from zcluster.admin.backup import backup
 
@@ -580,7 +580,7 @@ class Cluster(Access):
         """Wait until there is a "leader", the cluster is "healthy", or the named node responds.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: That has not happened within `timeout` seconds.
             Degraded: While waiting for "healthy": a node refuses to start, or a process keeps crashing.
         """
         if for_ in selectors.LEADERS:
@@ -604,7 +604,7 @@ class Cluster(Access):
             check_data: if False, wait only for the processes, and accept a cluster whose data is lost or refused.
 
         Raises:
-            Timeout: The time limit has passed.
+            Timeout: The cluster is still not healthy after `timeout` seconds.
             Degraded: Raised as soon as it is certain that the cluster will not recover by itself.
         """
         status: Json = plain(wait_healthy(self, timeout, progress, check_data=check_data))
@@ -726,7 +726,7 @@ class Node:
         Raises:
             Conflict: The node or another change is running.
             NoQuorum: No majority of the nodes is reachable.
-            Timeout: The time limit has passed.
+            Timeout: The replica has not been replaced within `timeout` seconds.
         """
         self._cluster.wipe(self.name, timeout=timeout)
 

@@ -75,7 +75,7 @@ def up(
         Conflict: The cluster exists with other settings.
         Timeout: The cluster is not ready in time. It keeps running, for inspection.
         Degraded: A process cannot start. The cluster keeps running, for inspection.
-        InvalidInput: A setting is invalid.
+        InvalidInput: A setting is unknown or out of range.
         NotRunning: There is no cluster at the given path.
     """
     system.require_platform()

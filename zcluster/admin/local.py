@@ -117,7 +117,7 @@ class LocalCluster(Cluster):
         FormatTooNew: A newer zcluster wrote the file in `restore`.
         Conflict: `data_dir` is used by a running cluster, was created with different settings, or is not empty although
             `restore` is given.
-        InvalidInput: An argument is invalid.
+        InvalidInput: A setting is unknown or out of range, or contradicts another.
         Timeout: The cluster is not ready in time.
         Degraded: A process cannot start.
     """

@@ -482,11 +482,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
 
 
 def plan_engines(engine: str, given: dict[str, Any], load: Load, work: KvWork) -> Plan:
-    """Build the plan of a benchmark on temporary clusters from the command's options.
-
-    Raises:
-        InvalidInput: An option is invalid.
-    """
+    """Build the plan of a benchmark on temporary clusters from the command's options."""
     from zcluster.bench.engines import make_plan
 
     rounds = given["rounds"]

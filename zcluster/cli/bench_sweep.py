@@ -119,7 +119,6 @@ def _understood_steps(what: str, given: dict[str, Any]) -> tuple[Load, KvWork | 
 
     Raises:
         click.UsageError: The options do not fit together.
-        InvalidInput: An option is invalid.
     """
     from zcluster.bench.loops import Load
     from zcluster.bench.workload import KvWork
@@ -142,7 +141,6 @@ def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> P
 
     Raises:
         click.UsageError: The options do not fit together.
-        InvalidInput: An option is invalid.
     """
     from zcluster.admin.directory import check_balance
     from zcluster.bench.variants import Plan, make_variants

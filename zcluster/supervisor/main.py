@@ -107,7 +107,6 @@ class Supervisor:
         opens the connections that `check_creation` uses.
 
         Raises:
-            zmq.ZMQError: A ZeroMQ call failed.
             InvalidInput: If its directory is not writable.
         """
         from zcluster.supervisor.reconcile import Reconciler
