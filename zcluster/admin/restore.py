@@ -1,4 +1,4 @@
-"""Create a cluster from a backup, atomically.
+"""Create a cluster from a backup or an archive, atomically.
 
     the file is checked as a whole -> a machine is restored from it, without the state of the old cluster's clients
     -> a new cluster is made with that state on every node (`seed_cluster`) -> up
@@ -14,15 +14,17 @@ next restore, `up` or `down --purge` removes.
 
     <home>/.planting-<pid>-<random>/cluster/     everything, synced        --rename-->     <home>/<name>/
 
-`backup` writes a backup.
+`backup` writes a backup. The machine of an archive comes from `archive.replay`.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import shlex
 import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -36,19 +38,26 @@ from zcluster.admin import lifecycle, redeploy
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
+from zcluster.archive.history import Moment
+from zcluster.archive.reading import Tell, silent
+from zcluster.archive.replay import replayed
+from zcluster.archive.target import archive_address
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
-from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
+from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, StorageError
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
+from zcluster.streams.service import Streams
 from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses
+from zcluster.text.addresses import hide_secrets
+from zcluster.text.formatting import plural
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
@@ -61,20 +70,23 @@ def _silent(work: str, done: int, size: int) -> None:
 
 
 def restore(
-    source: Path | BinaryIO,
+    source: Path | BinaryIO | Moment,
     name: str,
     settings_given: Mapping[str, Any],
     wait_s: float = 30.0,
     progress: Steps | None = None,
     seeded: Callable[[Manifest], None] = lambda manifest: None,
     copying: Copying = _silent,
+    replaying: Tell = silent,
+    warn: Tell = warnings.warn,
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
-    """Make a new cluster from a backup and return when it is ready.
+    """Make a new cluster from a backup or an archive, and return when it is ready.
 
     Args:
-        source: a file's path, or a stream such as a pipe that is open for reading.
+        source: a file's path, a stream such as a pipe that is open for reading, or a moment in an archive.
         settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
+        replaying, warn: take the progress and the warnings of a restore from an archive.
 
     Returns:
         The same as `lifecycle.up`, and the backup's manifest.
@@ -95,8 +107,13 @@ def restore(
             f"data first: {config.command(directory)} down --purge"
         )
     check_balance(settings_given)
-    with received(source, directory.parent, copying) as path:
-        _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
+    if isinstance(source, Moment):
+        _, manifest = seed_from_archive(
+            source, name, directory, settings_given, copying=copying, replaying=replaying, warn=warn
+        )
+    else:
+        with received(source, directory.parent, copying) as path:
+            _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
     seeded(manifest)
     cluster, report = lifecycle.up(name, {}, wait_s, progress)
     return cluster, {**report, "created": True, "seconds": round(monotonic() - began, 3)}, manifest
@@ -114,24 +131,65 @@ def seed_from_backup(
     """Create a stopped cluster in `directory` from the backup at `path`. After an error, no file is left."""
     with open_backup(PosixDisk(), path, partial(copying, "checking")) as opened:
         manifest = opened.manifest
-        settings = make_settings(**{**_known(manifest.settings), **settings_given})
-        if int(settings.preferred_leader.removeprefix("n") or 0) > settings.nodes and not settings_given.get(
-            "preferred_leader"
-        ):
-            settings = msgspec.structs.replace(settings, preferred_leader="")  # fewer nodes than before
-        if "accept_quorum" not in settings_given:
-            settings = with_fitting_quorum(settings)
+        settings = _settings_for(manifest, settings_given)
         try:
             origin = from_backup(opened, settings)
             inactive = redeploy.from_manifest(manifest)
         except ValueError as error:
             raise _unusable(path, error) from None
     spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
-    place = "a pipe" if path.parent == DESCRIPTORS else str(path)
+    _record(spec, "a pipe" if path.parent == DESCRIPTORS else str(path), manifest)
+    return spec, manifest
+
+
+def seed_from_archive(
+    moment: Moment,
+    name: str,
+    directory: Path,
+    settings_given: Mapping[str, Any],
+    *,
+    ephemeral: bool = False,
+    copying: Copying = _silent,
+    replaying: Tell = silent,
+    warn: Tell = warnings.warn,
+) -> tuple[ClusterSpec, Manifest]:
+    """Create a stopped cluster in `directory` from a moment in an archive. After an error, no file is left."""
+    with (
+        staging_directory(directory.parent) as scratch,
+        replayed(moment, scratch, replaying, warn) as (origin, manifest),
+    ):
+        settings = _settings_for(manifest, settings_given)
+        inactive = redeploy.from_manifest(manifest)
+        _warn_of_aged_records(origin, warn)
+        spec = seed_cluster(directory, name, settings, origin, inactive=inactive, ephemeral=ephemeral, copying=copying)
+    _record(spec, moment.address, manifest)
+    return spec, manifest
+
+
+def _warn_of_aged_records(origin: SeedState, warn: Tell) -> None:
+    """Name the streams that lose records as soon as the new cluster runs, because their age counts up to now."""
+    (service,) = (service for service in origin.machine.services.values() if isinstance(service, Streams))
+    for name in service.ageing:
+        stream = service.streams[name]
+        aged = stream.first_to_keep(time.time_ns() // MS, service.setbacks) - stream.head.first
+        if aged > 0:
+            warn(f"the new cluster removes {plural(aged, 'record')} of stream {name!r} at once, because of its max_age")
+
+
+def _record(spec: ClusterSpec, place: str, manifest: Manifest) -> None:
     events.record_first(
         spec.path, "restored", file=place, of=manifest.cluster, keys=manifest.keys, index=manifest.index
     )
-    return spec, manifest
+
+
+def _settings_for(manifest: Manifest, given: Mapping[str, Any]) -> Settings:
+    """Return the original cluster's settings, changed by the given ones."""
+    settings = make_settings(**{**_known(manifest.settings), **given})
+    if int(settings.preferred_leader.removeprefix("n") or 0) > settings.nodes and not given.get("preferred_leader"):
+        settings = msgspec.structs.replace(settings, preferred_leader="")  # fewer nodes than before
+    if "accept_quorum" not in given:
+        settings = with_fitting_quorum(settings)
+    return settings
 
 
 def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -253,8 +311,10 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
 
     Raises:
         StorageError: The pipe cannot be read, or its data cannot be stored.
+        InvalidInput: The source is a directory or lies in S3.
     """
     if isinstance(source, Path):
+        _refuse_archive(source)
         source = source.expanduser().absolute()
         if not source.is_fifo():
             yield source
@@ -266,6 +326,17 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
         except Error as error:  # which names the file
             error.args = tuple(str(part).replace(str(path), "the received backup") for part in error.args)
             raise
+
+
+def _refuse_archive(source: Path) -> None:
+    if address := archive_address(source):
+        archive, program = shlex.quote(hide_secrets(address)), config.program()
+        raise InvalidInput(
+            f"{archive} is not a backup file. If it is an archive, check it with:\n"
+            f"  {program} archive {archive} --verify\n"
+            "or make a backup file of it with:\n"
+            f"  {program} -c copy restore {archive} && {program} -c copy backup FILE"
+        )
 
 
 def _receive(source: Path | BinaryIO, beside: Path, copying: Copying) -> IO[bytes]:

@@ -76,7 +76,7 @@ class S3Target:
         try:
             from obstore.store import S3Store
         except ImportError:
-            raise InvalidInput("an archive in S3 needs obstore: pip install 'zcluster-local[s3]'") from None
+            raise InvalidInput("an archive in S3 needs the extra `s3`: pip install obstore") from None
         self.address = address.removesuffix("/")
         with self._translating("open", ""):
             self._store = S3Store(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
@@ -35,6 +36,21 @@ class Target(Protocol):
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists."""
+
+
+def archive_address(source: str | os.PathLike[str]) -> str | None:
+    """Return the address if the source of a restore is an archive, or None if it is a backup file.
+
+    >>> archive_address(Path("s3://bucket/shop"))
+    's3://bucket/shop'
+    """
+    text = os.fspath(source)
+    path = os.path.expanduser(text)
+    if os.path.exists(path):
+        return os.path.abspath(path) if os.path.isdir(path) else None
+    if text.startswith("s3:/"):  # a Path keeps only one of the slashes
+        return "s3://" + text.removeprefix("s3:").lstrip("/")
+    return None
 
 
 def open_target(address: str) -> Target:

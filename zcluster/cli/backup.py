@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 POLITE: Final = 15
 """By how much this process lowers its priority: the cluster serves meanwhile, on the same processors."""
+PROGRESS_LINE_S: Final = 5.0
+"""Without a terminal, `progress_lines` prints a line this often."""
 
 file_argument = click.argument("file", metavar="FILE")
 STDIO: Final = "-"
@@ -103,8 +106,23 @@ def show_copying(app: App, work: str, done: int, size: int) -> None:
     app.transient(f"   {work} {size_text(done)} of {size_text(size)} …")
 
 
-def manifest_text(manifest: Manifest) -> str:
-    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.created_ms / 1000))
+def progress_lines(app: App) -> Callable[[str], None]:
+    """Return a function that shows the progress of long work, also without a terminal."""
+    logged_at = time.monotonic()
+
+    def show(text: str) -> None:
+        nonlocal logged_at
+        line = f"   {text} …"
+        app.transient(line)
+        if not app.animates() and time.monotonic() - logged_at >= PROGRESS_LINE_S:
+            logged_at = time.monotonic()
+            app.say(line)
+
+    return show
+
+
+def manifest_text(manifest: Manifest, when: str = "") -> str:
+    when = when or time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.created_ms / 1000))
     keys = plural(manifest.keys, "key")
     if manifest.files:
         keys += f" and {size_text(manifest.files_bytes)} of stream segments"

@@ -1,31 +1,43 @@
-"""The `restore` command, which creates a new cluster from a backup, or copies one to etcd and NATS."""
+"""The `restore` command, which creates a new cluster from a backup or an archive, or fills etcd and NATS."""
 
 from __future__ import annotations
 
 import shlex
 import time
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
-from zcluster.cli.backup import backup_source, file_argument, manifest_fields, manifest_text, show_copying
+from zcluster.cli.backup import (
+    STDIO,
+    backup_source,
+    file_argument,
+    manifest_fields,
+    manifest_text,
+    progress_lines,
+    show_copying,
+)
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.arguments import DURATION, quota_option
+from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
+    from zcluster.archive.history import Moment
+    from zcluster.config import Settings
     from zcluster.storage.backup_file import Manifest
-
-PROGRESS_LINE_S: Final = 5.0
-"""Without a terminal, a restore to etcd and NATS prints a line of progress this often."""
 
 
 @verb("restore")
 @file_argument
+@click.option("--at", metavar="TIME", help="From an archive: the state at this time, such as 2027-01-05T14:03+01:00.")
+@click.option("--index", type=click.IntRange(1), metavar="N", help="From an archive: the state after this log entry.")
+@click.option("--history", metavar="ID", help="From an archive with several histories: the one to restore.")
+@click.option("--archive", metavar="PLACE", help="Archive the new cluster in this directory or s3://BUCKET/PREFIX.")
 @click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default: as in the original cluster).")
 @click.option("-w", "--workers", type=int, metavar="N", help="Workers per node.")
 @click.option("--engine", metavar="NAME", help="Consensus protocol; may differ from the original cluster's.")
@@ -53,8 +65,21 @@ PROGRESS_LINE_S: Final = 5.0
     help="How long to wait for the cluster to be ready, or for each answer of etcd and NATS (default 30s).",
 )
 @pass_app
-def restore(app: App, /, file: str, streams: str | None, wait_s: float, **flags: Any) -> None:
+def restore(
+    app: App,
+    /,
+    file: str,
+    at: str | None,
+    index: int | None,
+    history: str | None,
+    streams: str | None,
+    wait_s: float,
+    **flags: Any,
+) -> None:
     """Create a new cluster (-c NAME) from the backup in FILE (`-`: standard input), and wait until it is ready.
+
+    FILE may also be an archive: a directory or s3://BUCKET/PREFIX. Without --at or --index, its latest state is
+    restored. The archive is only read.
 
     Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
     damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
@@ -69,11 +94,12 @@ def restore(app: App, /, file: str, streams: str | None, wait_s: float, **flags:
     """
     from zcluster.adapters import is_address
     from zcluster.admin import redeploy, restore
+    from zcluster.archive.history import Moment, time_text
     from zcluster.cli.shared.settings import warn_of_unused
     from zcluster.cli.shared.startup import StepReporter, show_ending
 
-    source = backup_source(file)
     given = {name: value for name, value in flags.items() if value is not None}
+    source = _source(app, file, given, at, index, history)
     if is_address(app.name):
         if given:
             raise click.UsageError(f"--{min(given).replace('_', '-')} is for a new cluster, not for an address")
@@ -82,19 +108,26 @@ def restore(app: App, /, file: str, streams: str | None, wait_s: float, **flags:
     if streams is not None:
         raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
     began = time.monotonic()
-    app.transient(f"   checking {file} …")
-
+    app.transient(app.without_secrets(f"   checking {file} …"))
     made = False
 
     def seeded(manifest: Manifest) -> None:
         nonlocal made
         made = True
-        app.step("state restored", manifest_text(manifest))
+        app.step("state restored", manifest_text(manifest, time_text(manifest.created_ms)))
         app.transient(f'   starting cluster "{app.name}" …')
 
     try:
         cluster, report, manifest = restore.restore(
-            source, app.name, given, wait_s, StepReporter(app), seeded, partial(show_copying, app)
+            source,
+            app.name,
+            given,
+            wait_s,
+            StepReporter(app),
+            seeded,
+            partial(show_copying, app),
+            progress_lines(app),
+            app.warn,
         )
     except KeyboardInterrupt:
         app.clear_transient()
@@ -103,11 +136,56 @@ def restore(app: App, /, file: str, streams: str | None, wait_s: float, **flags:
         raise
     warn_of_unused(app, overridden=given)
     commands = redeploy.commands(cluster.directory, app.command)
-    app.emit({**report, "restored": manifest_fields(file, manifest), "deploy_commands": commands})
+    restored = {**manifest_fields(file, manifest), "time": time_text(manifest.created_ms)}
+    if isinstance(source, Moment):
+        restored["file"] = source.address
+        app.show(f"Restored the state after entry {manifest.index}, written at {restored['time']}")
+    app.emit({**report, "restored": restored, "deploy_commands": commands})
     show_ending(app, cluster, report, time.monotonic() - began)
     show_inactive_deployments(app, cluster.directory)
+    _show_left_out(app, manifest, cluster.spec.settings)
+
+
+def _source(
+    app: App, file: str, given: dict[str, Any], at: str | None, index: int | None, history: str | None
+) -> Path | BinaryIO | Moment:
+    """Return the backup to read, or the moment in an archive."""
+    from zcluster.archive.history import Moment
+    from zcluster.archive.target import archive_address
+
+    address = None if file == STDIO else archive_address(file)
+    if address is None:
+        if (at, index, history) != (None, None, None):
+            raise click.UsageError(f"--at, --index and --history need an archive, but {file} is no directory or s3://…")
+        return backup_source(file)
+    if at is not None and index is not None:
+        raise click.UsageError("give either --at or --index")
+    options = {parameter.name: parameter.opts[-1] for parameter in restore.params}
+    words = ["restore", address, *(f"{options[name]}={value}" for name, value in given.items())]
+    moment = Moment(address, entry=index, history=history, command=f"{app.command} {shlex.join(words)}")
+    return moment if at is None else moment._replace(at_ms=_parse_time(at, moment))
+
+
+def _parse_time(text: str, moment: Moment) -> int:
+    from zcluster.archive.history import EPOCH
+
+    try:
+        local = parse_moment(text)
+    except ValueError:
+        raise click.UsageError(f"--at needs a time such as 2027-01-05T14:03:00+01:00, not {text!r}") from None
+    if datetime.fromisoformat(text.strip()).tzinfo is None:
+        corrected = moment.advice("--at", local.isoformat())
+        raise click.UsageError(f"--at needs a time zone. For this machine's zone, run:\n  {corrected}")
+    return (local - EPOCH) // timedelta(milliseconds=1)
+
+
+def _show_left_out(app: App, manifest: Manifest, settings: Settings) -> None:
+    """Name what the original cluster had and the new one lacks."""
+    if (archive := manifest.settings.get("archive")) and not settings.archive:
+        command = f"{app.command} config set archive {shlex.quote(archive)}"
+        app.say(escape(f"The new cluster is not archived. To give it a history beside the original's: {command}"))
     original_port = manifest.settings.get("gateway")
-    if original_port and not cluster.spec.settings.gateway:
+    if original_port and not settings.gateway:
         app.say(
             escape(f"The original cluster had an HTTP gateway on port {original_port}. ")
             + f"To start one here: {app.command} up --gateway PORT"
@@ -123,15 +201,11 @@ def _restore_to_servers(app: App, file: str, streams: str | None, timeout: float
     from zcluster import moving
     from zcluster.text.addresses import hide_secrets
 
-    began = logged_at = time.monotonic()
+    began = time.monotonic()
+    show = progress_lines(app)
 
     def progress(work: str, done: int, total: int) -> None:
-        nonlocal logged_at
-        line = f"   {work}: {done:,} of {total:,} …"
-        app.transient(line)
-        if not app.animates() and time.monotonic() - logged_at >= PROGRESS_LINE_S:
-            logged_at = time.monotonic()
-            app.say(line)
+        show(f"{work}: {done:,} of {total:,}")
 
     app.transient(f"   checking {file} …")
     try:
