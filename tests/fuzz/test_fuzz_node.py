@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.fuzz.mutations import effort, messages, numbers
-from tests.unit.consensus import test_contract_garbage as garbage
+from tests.unit.consensus import garbage
 from zcluster.base import wire
 from zcluster.base.types import MS, Configuration, Entry, SnapshotMeta
 from zcluster.consensus import invariants

@@ -15,14 +15,13 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
 import zcluster
+from tests.bin_scripts import ROOT, load_script
 from tests.quick import CHOSEN
 
-ROOT = Path(__file__).resolve().parents[2]
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
 EXTRAS = (
@@ -43,18 +42,6 @@ def plant(root: Path, name: str, text: str) -> None:
     path = root / "zcluster" / name
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
-
-
-def load_script(name: str) -> ModuleType:
-    """A script of bin/ as a module."""
-    loader = importlib.machinery.SourceFileLoader(f"bin_{name}", str(ROOT / "bin" / name))
-    spec = importlib.util.spec_from_loader(loader.name, loader)
-    assert spec is not None
-    module = importlib.util.module_from_spec(spec)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(ROOT / "bin")
-        loader.exec_module(module)
-    return module
 
 
 def test_sizes_pass_on_small_code_and_count_no_docstring(tmp_path: Path) -> None:
@@ -159,7 +146,7 @@ def test_ci_hides_every_optional_program_from_the_newcomers_tests(tmp_path: Path
         (tmp_path / name).chmod(0o755)
     probe = (
         "from tests.adapters.conftest import ETCD, NATS; from tests.e2e.browser import BROWSER, DRIVER\n"
-        "from tests.integration.test_gates import load_script\n"
+        "from tests.bin_scripts import load_script\n"
         "print(sum(map(bool, [ETCD, NATS, BROWSER, DRIVER, load_script('differential').find_python('3.13')])))"
     )
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}

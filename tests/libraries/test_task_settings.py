@@ -2,7 +2,7 @@
 
 import textwrap
 
-from tests.integration.tasks.test_program import script
+from tests.integration.tasks.scripts import script
 
 
 def test_settings_apply_inside_their_block_only(tmp_path):

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from tests.depth import deep
-from tests.sim.test_runs import complaint
+from tests.sim.linearizability import complaint
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.sim.checkers.promises import Call

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tests.depth import deep
-from tests.sim.test_runs import complaint
+from tests.sim.linearizability import complaint
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.config import ENGINES

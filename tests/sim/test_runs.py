@@ -17,15 +17,9 @@ import msgspec
 import pytest
 
 from tests.depth import deep
-from tests.sim.mutants import (
-    MUTANTS,
-    NeverStands,
-    NoElectionRestriction,
-    first_failure,
-)
+from tests.sim.linearizability import complaint
+from tests.sim.mutants import MUTANTS, NeverStands, NoElectionRestriction, first_failure
 from zcluster.base import wire
-from zcluster.checker.history import parse_history
-from zcluster.checker.verdict import check_history
 from zcluster.config import ClusterSpec
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
@@ -232,11 +226,6 @@ def test_a_calm_world_serves_everybody() -> None:
 
 
 # -- histories --------------------------------------------------------------------------------------------------------
-
-
-def complaint(records: list[dict[str, Any]]) -> str | None:
-    verdict = check_history(parse_history(json.dumps(record) for record in records), timeout_s=600)
-    return None if verdict.result == "linearizable" else f"{verdict.result}, {verdict.operations} operations"
 
 
 @pytest.mark.parametrize("seed", range(4, 4 + deep(3)))

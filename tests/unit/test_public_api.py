@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.integration.test_gates import load_script
+from tests.bin_scripts import load_script
 from zcluster.api import AsyncClient
 
 ROOT = Path(__file__).parents[2]

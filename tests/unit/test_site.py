@@ -10,7 +10,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from benchmarks import report
-from tests.integration.test_gates import load_script
+from tests.bin_scripts import load_script
 
 ROOT = Path(__file__).parents[2]
 

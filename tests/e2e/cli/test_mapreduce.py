@@ -21,7 +21,7 @@ import pytest
 
 import zcluster
 from tests.e2e.cli.commands import COMMAND, WATCHDOG_S, z
-from tests.e2e.manual.test_readme import blocks, paste
+from tests.e2e.manual.pages import blocks, paste
 from tests.polling import until
 from tests.reference_page import assert_documented
 

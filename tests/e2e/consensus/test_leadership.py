@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import threading
 import time
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zcluster
 from tests.e2e.judging import STEADY_MS, both_engines, wait_hand_over
+from tests.e2e.node_programs import FAULTY
 from tests.polling import Polling
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
-
-FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 
 
 @both_engines

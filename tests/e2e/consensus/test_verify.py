@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 import zcluster
 from tests.depth import PACE_S
+from tests.e2e.node_programs import DIVERGING
 from tests.polling import Polling
 from zcluster.cli.main import root
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
-
-DIVERGING = str(Path(__file__).parents[1] / "diverging_node.py")
 
 
 @pytest.fixture

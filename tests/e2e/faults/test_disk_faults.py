@@ -15,6 +15,7 @@ import pytest
 import zcluster
 from tests.depth import PACE_S
 from tests.e2e.judging import both_engines, election_number, state, wait_applied, wait_for, wait_hand_over
+from tests.e2e.node_programs import FAULTY
 from tests.polling import Polling, until
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
@@ -22,7 +23,6 @@ from zcluster.system import control
 
 pytestmark = [pytest.mark.slow, both_engines]
 
-FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 TIMEOUT_S = 3.0
 """Of elections. A disk that is stuck for half of it costs a leader its leadership; a busy machine's are for less."""
 

@@ -29,13 +29,13 @@ from tests.e2e.judging import (
     wait_for,
     wait_other_leader,
 )
+from tests.e2e.node_programs import FAULTY
 from tests.polling import until
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-FAULTY = str(Path(__file__).parents[1] / "faulty_node.py")
 FAST = {"election_timeout_ms": 300, "heartbeat_ms": 75, "checkpoint_bytes": 20_000, "segment_bytes": 65_536}
 ORDINARY = (0, 1)
 

@@ -14,7 +14,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import COMMAND, in_process
 from tests.e2e.dying import Dying
-from tests.e2e.supervisor.test_scale import assert_settled
+from tests.e2e.supervisor.scaling import assert_settled
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.config import load_spec

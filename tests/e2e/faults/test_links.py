@@ -13,13 +13,13 @@ import zcluster
 from tests.depth import PACE_S, SEED
 from tests.e2e.judging import STRONG, assert_linearizable, everywhere, wait_answers, wait_applied, wait_other_leader
 from tests.e2e.links import Links
+from tests.e2e.node_programs import LINKED
 from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
 
-LINKED = str(Path(__file__).parents[1] / "linked_node.py")
 TIMEOUT_MS = 300
 HEALED_S = 30.0
 """Within so long after healing every client has answers again: some election timeouts, on a busy machine."""

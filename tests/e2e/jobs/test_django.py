@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_gates import load_script
+from tests.bin_scripts import load_script
 from tests.skips import NO_DJANGO
 
 ROOT = Path(__file__).parents[3]

@@ -14,16 +14,13 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[3]
+from tests.e2e.manual.pages import ROOT, blocks, paste
+
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
 ZCLUSTER = [sys.executable, "-m", "zcluster"]
 
 pytestmark = pytest.mark.slow
-
-
-def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 def programs(page: str) -> dict[str, str]:
@@ -74,15 +71,6 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     yield tmp_path
     subprocess.run([*ZCLUSTER, "-q", "--yes", "down", "--all", "--purge"], check=True)
-
-
-def paste(commands: list[str], directory: Path) -> tuple[str, list[str]]:
-    """Run commands in one shell. Return all its output, and the commands that failed."""
-    script = "\n".join(["exec 2>&1", """trap 'echo "failed: $BASH_COMMAND"' ERR""", *commands])
-    done = subprocess.run(
-        ["bash"], input=script, capture_output=True, text=True, timeout=300, cwd=directory, check=False
-    )
-    return done.stdout, re.findall(r"failed: (.*)", done.stdout)
 
 
 @pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "README_1"])

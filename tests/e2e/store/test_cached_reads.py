@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from pathlib import Path
 
 import psutil
 import pytest
 
 import zcluster
+from tests.e2e.node_programs import OLDER
 from tests.polling import until
 from zcluster.admin import lifecycle, recover, restore
 from zcluster.cached_reads import reader, table_file
@@ -19,8 +19,6 @@ from zcluster.client.session import ClientSession
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
-
-OLDER = str(Path(__file__).parents[1] / "older_node.py")
 
 
 @pytest.fixture(scope="module")

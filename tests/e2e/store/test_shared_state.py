@@ -8,12 +8,12 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
 import zcluster
 from tests.e2e.judging import both_engines
+from tests.e2e.node_programs import OLDER
 from zcluster.client.kv.blocking import KV
 from zcluster.errors import NotSupported
 from zcluster.system import control
@@ -123,8 +123,7 @@ def listing_behind_a_write(kv: KV) -> None:
 
 
 def test_nodes_of_older_code_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    older = str(Path(__file__).parents[1] / "older_node.py")
-    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (older,)})
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
     with (
         zcluster.LocalCluster(nodes=3, workers=0) as cluster,
         cluster.connect() as client,

@@ -19,8 +19,8 @@ import zcluster
 from tests.depth import PACE_S, SEED, deep
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.dying import Dying
-from tests.e2e.faults.test_disk_faults import FAULTY
 from tests.e2e.judging import both_engines, state
+from tests.e2e.node_programs import FAULTY
 from tests.memory import peak_bytes
 from tests.polling import until
 from zcluster.admin.cluster import Cluster

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.supervisor.test_local import assert_nothing_left
+from tests.e2e.supervisor.owners import assert_nothing_left
 from zcluster import Executor
 from zcluster.system import control
 

@@ -24,7 +24,7 @@ import zcluster
 from tests.depth import SEED, deep
 from tests.e2e.judging import STRONG, assert_linearizable
 from tests.e2e.supervisor.conftest import kill_supervisor
-from tests.e2e.supervisor.test_scale import assert_settled
+from tests.e2e.supervisor.scaling import assert_settled
 from zcluster.admin.cluster import Cluster
 from zcluster.chaos.traffic import Traffic
 

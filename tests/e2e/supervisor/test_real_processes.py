@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.supervisor.conftest import pids, started_below
-from tests.e2e.supervisor.test_local import assert_nothing_left, end, line_of, script
+from tests.e2e.supervisor.owners import assert_nothing_left, end, line_of, script
 from tests.polling import until
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up

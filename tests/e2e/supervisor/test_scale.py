@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -20,14 +19,14 @@ import pytest
 import zcluster
 from tests.e2e.judging import STEADY_MS
 from tests.e2e.supervisor.conftest import kill_supervisor
+from tests.e2e.supervisor.scaling import assert_settled, names, when
 from tests.e2e.writers import Writer
 from tests.polling import until
 from zcluster import config
 from zcluster.admin.access import Control
-from zcluster.admin.cluster import Cluster, Node, OnSteps
+from zcluster.admin.cluster import Cluster, Node
 from zcluster.admin.directory import create
 from zcluster.admin.lifecycle import up
-from zcluster.base.problems import ChangeStep
 from zcluster.config import LEAVING, make_settings, save_spec
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum
 from zcluster.supervisor.plan import Enter, after
@@ -59,31 +58,6 @@ def writers(cluster: zcluster.LocalCluster) -> Iterator[list[Writer]]:
         for writer in found:
             writer.join(60)
             writer.check()
-
-
-def names(cluster: Cluster) -> list[str]:
-    return list(cluster.nodes)
-
-
-def assert_settled(cluster: Cluster, count: int) -> None:
-    """As many nodes as there are to be, all of them voters, and nothing left of others."""
-    status = cluster.wait_healthy(90)
-    assert status["voters"] == names(cluster) == [f"n{i + 1}" for i in range(count)]
-    assert status["change"] is None
-    assert sorted(os.listdir(cluster.directory / "data")) == names(cluster)
-    running = {n for n, i in cluster.control.processes().items() if i.kind == "replica"}
-    assert running == set(names(cluster))
-
-
-def when(code: str, act: Callable[[], object], node: str = "") -> OnSteps:
-    """Acts once, when such a step is waited for, of `node` or of any."""
-    todo = [act]
-
-    def on_steps(steps: tuple[ChangeStep, ...]) -> None:
-        if todo and any(step.code == code and (not node or node in step.nodes) for step in steps):
-            todo.pop()()
-
-    return on_steps
 
 
 @pytest.mark.slow

@@ -12,12 +12,12 @@ import pytest
 
 import zcluster
 from tests.depth import DEPTH
-from tests.e2e.faults.test_links import LINKED
 from tests.e2e.judging import STRONG, assert_linearizable, both_engines, wait_answers
 from tests.e2e.links import Links
+from tests.e2e.node_programs import LINKED
 from tests.e2e.running import home_of
 from tests.e2e.supervisor.conftest import kill_supervisor
-from tests.e2e.supervisor.test_scale import assert_settled, when
+from tests.e2e.supervisor.scaling import assert_settled, when
 from tests.polling import until
 from zcluster.base.problems import ChangeStep
 from zcluster.chaos.traffic import Traffic

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.e2e.node_programs import OLDER
 from tests.e2e.wrong_clock import YEAR_S, WrongClock
 from zcluster.admin.lifecycle import down, up
 from zcluster.base import wire
@@ -24,7 +25,6 @@ pytestmark = pytest.mark.slow
 
 DATA = Path(__file__).parents[2] / "data"
 DAY_S = 24 * 3600
-OLDER = str(Path(__file__).parents[1] / "older_node.py")
 
 
 @pytest.mark.parametrize("version", range(1, wire.VERSION + 1))

@@ -1,5 +1,5 @@
-from tests.unit.client.conftest import cluster
-from tests.unit.client.test_channel import echo, endpoint
-from tests.unit.client.test_shared_state import kv
+"""The fixtures of the client's unit tests."""
+
+from tests.unit.client.conftest import cluster, echo, endpoint, kv
 
 __all__ = ["cluster", "echo", "endpoint", "kv"]

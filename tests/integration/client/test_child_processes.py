@@ -10,13 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.client.echo_server import TIMEOUT_S, Echo
 from tests.unit.client.fake_cluster import FakeCluster
-from tests.unit.client.test_channel import TIMEOUT_S, Echo
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import KV
-from zcluster.errors import (
-    Closed,
-)
+from zcluster.errors import Closed
 
 
 @pytest.mark.shows(mistake="a context in a forked child")

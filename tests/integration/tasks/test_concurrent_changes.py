@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.tasks.test_program import script
+from tests.integration.tasks.scripts import script
 
 # Pickling an `Interrupter` waits for another thread to change the entry before it, which is written already.
 TRAP = """

@@ -27,9 +27,9 @@ from typing import Any
 import pytest
 
 from tests.depth import SEED, deep
+from tests.integration.tasks.large_values import Block, change, shared_directory
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from tests.integration.tasks.test_shared_files import Block, change, shared_directory
 from tests.polling import until
 from zcluster.config import load_spec
 from zcluster.errors import Closed, TaskTimeout, Unpicklable, WorkerDied

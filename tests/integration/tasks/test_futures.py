@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
+from tests.integration.tasks.functions import square, touch_and_wait, wait_for
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import Unpicklable
 from zcluster.tasks.client import task_future
 from zcluster.tasks.client.pool import TaskPool

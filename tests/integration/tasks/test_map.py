@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from tests.integration.tasks.functions import square, wait_for
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from tests.integration.tasks.test_processes import square, wait_for
 from zcluster.errors import InvalidInput
 from zcluster.shipping import payload
 from zcluster.shipping.program import Program

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.tasks.functions import square, touch_and_wait, wait_for
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import TaskTimeout
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.futures import gather

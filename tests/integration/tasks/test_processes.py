@@ -22,6 +22,7 @@ import msgspec
 import pytest
 import zmq
 
+from tests.integration.tasks.functions import square, touch_and_wait, wait_for
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
 from tests.skips import needs_full_device
@@ -42,26 +43,9 @@ def pool(shared: Processes) -> Iterator[TaskPool]:
         yield one
 
 
-def square(n: int) -> int:
-    return n * n
-
-
 def cluster_pool() -> TaskPool:
     """Inside a task: the task's own cluster."""
     return TaskPool(load_spec(os.environ["ZCLUSTER_DIRECTORY"]))
-
-
-def wait_for(path: Path) -> None:
-    until = time.monotonic() + TIMEOUT_S
-    while not path.exists():
-        assert time.monotonic() < until, path
-        time.sleep(0.002)
-
-
-def touch_and_wait(started: str, release: str) -> int:
-    Path(started).touch()
-    wait_for(Path(release))
-    return os.getpid()
 
 
 # -- results ----------------------------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.tasks.test_program import script
+from tests.integration.tasks.scripts import script
 
 LIBRARY = """
 def _make():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.tasks.test_program import script
+from tests.integration.tasks.scripts import script
 
 
 def test_tasks_run_the_code_that_the_program_loaded(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.tasks.forked_scripts import TAIL
-from tests.integration.tasks.test_program import ROOT, script
+from tests.integration.tasks.scripts import ROOT, script
 
 LIBRARIES = {
     # Its state is out of reach, as that of a C library is: only repeating the calls recreates it.

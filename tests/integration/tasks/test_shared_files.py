@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pickle
 import resource
 import signal
 import subprocess
@@ -12,14 +11,14 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.integration.tasks.large_values import Block, change, shared_directory
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.skips import linux_only
-from zcluster.config import load_spec, shared_directories
+from zcluster.config import load_spec
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
@@ -217,21 +216,6 @@ def test_data_on_the_way_are_counted(client: ClientFiles, monkeypatch: pytest.Mo
 
 
 # -- with processes ---------------------------------------------------------------------------------------------------
-class Block:
-    """Pickles as an array does."""
-
-    def __init__(self, data: Any) -> None:
-        self.data = data
-
-    def __reduce_ex__(self, _: Any) -> tuple[type[Block], tuple[pickle.PickleBuffer]]:
-        return Block, (pickle.PickleBuffer(self.data),)
-
-
-def change(block: Block) -> tuple[bytes, Block]:
-    """(how it began, the same with another beginning)."""
-    before = bytes(block.data[:3])
-    block.data[:3] = b"abc"
-    return before, block
 
 
 def die_once(block: Block, seen: str) -> tuple[bytes, Block]:
@@ -240,11 +224,6 @@ def die_once(block: Block, seen: str) -> tuple[bytes, Block]:
         Path(seen).touch()
         os.kill(os.getpid(), signal.SIGKILL)
     return found
-
-
-def shared_directory(processes: Processes) -> Path:
-    places = [Path(place) for place in shared_directories(processes.spec.directory, processes.spec.socket_directory)]
-    return next(filter(Path.exists, places), places[0])
 
 
 def wait_until_empty(directory: Path) -> None:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from tests.polling import until
-from tests.unit.tasks.test_dispatcher import LONG, A, Bench
+from tests.unit.tasks.dispatcher_bench import LONG, A, Bench
 from zcluster import events
 from zcluster.admin import directory
 from zcluster.config import make_settings

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.bench.test_report import SETTINGS, result
-from tests.unit.bench.test_sweep import CURVE, step
+from tests.unit.bench.results import CURVE, SETTINGS, result, step
 from zcluster.bench.comparison import (
     Run,
     comparison_table,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.unit.bench.fakes import FakeClient
-from tests.unit.bench.test_report import result
+from tests.unit.bench.results import measured_as, result
 from zcluster.bench.engines import (
     Measured,
     Plan,
@@ -166,21 +166,6 @@ def test_rounds_are_merged() -> None:
     assert (one.throughput_per_s, one.latency.p50, one.latency.max, one.latency.count) == (2000.0, 20.0, 90.0, 30)
     assert one.service is None
     assert median_result(rounds[:1]) is rounds[0]
-
-
-def measured_as(engine: str, per_s: int, p50: float, outages_ms: tuple[float, ...] = ()) -> Measured:
-    measured = Measured()
-    settings = result().settings | {"engine": engine}
-    for factor in (9, 10, 11):
-        measured.results.append(
-            result(
-                settings=settings,
-                operations=per_s * factor // 2,
-                latency=Summary(1, p50, p50, p50 * 2, p50 * 3, p50 * 4, p50 * 5),
-            )
-        )
-    measured.outages = [Outage(ms, result()) for ms in outages_ms]
-    return measured
 
 
 BOTH = {

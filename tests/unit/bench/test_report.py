@@ -3,50 +3,17 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import pytest
 
 from tests.unit.bench.fakes import FakeClient
+from tests.unit.bench.results import SETTINGS, result
 from zcluster.bench.failover import outage_ms
-from zcluster.bench.loops import Load, Progress, Result
+from zcluster.bench.loops import Load, Progress
 from zcluster.bench.recorder import Summary
 from zcluster.bench.report import check_objectives, header, parse_objective, progress_line, table, to_json
 from zcluster.bench.workload import run_kv, run_tasks
 from zcluster.errors import InvalidInput
-
-SETTINGS: dict[str, Any] = {
-    "engine": "raft",
-    "nodes": 3,
-    "workers": 1,
-    "durability": "fsync",
-    "balance": "round_robin",
-    "transport": "ipc",
-    "rate": None,
-    "duration_s": 5.0,
-    "warmup_s": 1.0,
-    "read_ratio": 0.0,
-    "value_size": 256,
-    "key_space": 10_000,
-    "cores": 2,
-    "python": "3.11.7",
-    "libzmq": "4.3.5",
-}
-
-
-def result(**changes: Any) -> Result:
-    values: dict[str, Any] = {
-        "kind": "kv",
-        "mode": "closed",
-        "callers": 64,
-        "seconds": 5.0,
-        "operations": 140_000,
-        "errors": 0,
-        "latency": Summary(140_000, 2200.0, 2100.0, 2900.0, 5100.0, 9800.0, 14_200.0),
-        "settings": SETTINGS,
-        "generator_cpu": 0.38,
-    }
-    return Result(**(values | changes))
 
 
 def test_json_has_promised_fields() -> None:

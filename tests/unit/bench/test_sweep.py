@@ -7,24 +7,14 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.unit.bench.fakes import FakeClient
-from tests.unit.bench.test_report import result
+from tests.unit.bench.results import CURVE, step
 from zcluster.bench.loops import Load, Result
 from zcluster.bench.plot import Scale, ticks, to_svg, to_text
-from zcluster.bench.recorder import Summary
 from zcluster.bench.report import PROMISED
 from zcluster.bench.sweep import Curve, curve_to_json, find_knee, run_steps, run_sweep, summary_lines
 from zcluster.bench.workload import KvWork
 
 SVG = "{http://www.w3.org/2000/svg}"
-
-
-def step(callers: int, rate: int, p50_us: float = 1000.0) -> Result:
-    latency = Summary(rate, p50_us, p50_us, p50_us, 3 * p50_us, 4 * p50_us, 5 * p50_us) if rate else Summary()
-    return result(callers=callers, seconds=1.0, operations=rate, latency=latency)
-
-
-CURVE = [step(1, 100, 1000.0), step(2, 190, 1050.0), step(4, 300, 1300.0), step(8, 310, 2600.0), step(16, 290, 5500.0)]
-"""The power, throughput / latency: 0.1, 0.18, 0.23, 0.12, 0.05."""
 
 
 @pytest.mark.parametrize(

@@ -9,14 +9,8 @@ from dataclasses import replace
 import pytest
 
 from tests.depth import deep
-from tests.unit.checker.histories import (
-    brute_force,
-    is_proof,
-    random_history,
-    random_transactions,
-    run_clients,
-)
-from tests.unit.checker.test_linearize import BAD, GOOD, append, delete, get, operation, put
+from tests.unit.checker.examples import BAD, GOOD, append, delete, get, operation, put
+from tests.unit.checker.histories import brute_force, is_proof, random_history, random_transactions, run_clients
 from zcluster.checker.draw import draw_window
 from zcluster.checker.history import KINDS, Kind, Operation, Status, by_component
 from zcluster.checker.joint import JointSearch

@@ -8,15 +8,11 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.checker.examples import BAD, GOOD, cas, get, numbered, put
 from tests.unit.checker.histories import brute_force, is_proof, random_history, run_clients
-from tests.unit.checker.test_linearize import BAD, GOOD, cas, get, put
 from zcluster.checker.draw import draw_window
 from zcluster.checker.history import Operation
 from zcluster.checker.verdict import Window, check_history, describe, explanation, helpful
-
-
-def numbered(history: list[Operation]) -> list[Operation]:
-    return [replace(operation, line=number, client=number % 3) for number, operation in enumerate(history, 1)]
 
 
 def spoiled(seed: int, unknown: float) -> list[Operation]:

@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.bench.test_engines import measured_as
-from tests.unit.bench.test_sweep import CURVE, step
+from tests.unit.bench.results import CURVE, measured_as, step
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.bench import Summary
 from zcluster.bench.balancing import Trial

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from tests.unit.checker.examples import BAD, GOOD, numbered
 from tests.unit.checker.histories import run_clients
-from tests.unit.checker.test_linearize import BAD, GOOD
-from tests.unit.checker.test_verdict import numbered
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
 from zcluster.base.problems import Fix
 from zcluster.chaos import run as chaos

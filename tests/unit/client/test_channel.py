@@ -7,49 +7,16 @@ import queue
 import select
 import signal
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 
 import pytest
-import zmq
 
+from tests.unit.client.echo_server import TIMEOUT_S, Echo
 from zcluster.base.types import MS, NEVER
 from zcluster.client.channel import Channel, Waiters
 from zcluster.errors import Closed
-
-TIMEOUT_S = 20.0
-
-
-class Echo:
-    """A ROUTER that sends everything back, or holds it while `hold` is set; empty (probe) messages are answered."""
-
-    def __init__(self, endpoint: str) -> None:
-        self.hold = False
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._socket = self._context.socket(zmq.ROUTER)
-        self._socket.linger = 0
-        self._socket.bind(endpoint)
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-        self._thread.start()
-
-    def _run(self) -> None:
-        held: list[list[bytes]] = []
-        while not self._stop.is_set():
-            if self._socket.poll(2):
-                held.append(self._socket.recv_multipart())
-            if not self.hold:
-                for message in held:
-                    self._socket.send_multipart(message)
-                held.clear()
-
-    def close(self) -> None:
-        self._stop.set()
-        self._thread.join()
-        self._socket.close()
-        self._context.term()
 
 
 class Client:
@@ -102,19 +69,6 @@ class Client:
         while not holds():
             assert time.monotonic() < until
             time.sleep(0.001)
-
-
-@pytest.fixture
-def endpoint() -> Iterator[str]:
-    with tempfile.TemporaryDirectory(prefix="zch-") as directory:
-        yield f"ipc://{directory}/echo"
-
-
-@pytest.fixture
-def echo(endpoint: str) -> Iterator[Echo]:
-    one = Echo(endpoint)
-    yield one
-    one.close()
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator
 
 import pytest
 
@@ -16,13 +15,6 @@ from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.standing import LeaseKeeper
 from zcluster.client.kv.watch import Change
 from zcluster.errors import Closed, Compacted, InvalidInput, LeaseExpired, LimitReached, NotSupported
-
-
-@pytest.fixture
-def kv(cluster: FakeCluster) -> Iterator[KV]:
-    kv = KV(cluster.spec)
-    yield kv
-    kv.close()
 
 
 def test_revisions_of_values(kv: KV) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.depth import deep
 from tests.unit.client.fake_cluster import changes_after
-from tests.unit.client.test_session_chaos import SECOND, World
+from tests.unit.client.unreliable_cluster import SECOND, World
 from zcluster.base import wire
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import keep_alive, poll_changes

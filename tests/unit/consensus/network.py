@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -17,8 +18,9 @@ from tests.unit.consensus.disks import Disk, SlotDisk
 from tests.unit.consensus.oracles import LogOracle, Oracle, SlotOracle
 from zcluster.base.types import KIND_FRAMES, MS, NEVER, PAXOS, RAFT, Configuration, SnapshotMeta, WriteBatch
 from zcluster.consensus import engine_class, invariants
-from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Ready
+from zcluster.consensus.api import AnyMessage, ConfigChange, CoreSettings, InstallSnapshot, Ready
 from zcluster.consensus.core import Core
+from zcluster.errors import Busy
 
 _decode = msgspec.msgpack.Decoder(AnyMessage).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -364,3 +366,18 @@ class Network:
         """Data of the KIND_FRAMES entries in the replica's log in memory."""
         log = self.core(replica_id).log
         return [entry.data for entry in log.tail(log.first_index) if entry.kind == KIND_FRAMES]
+
+
+def propose_when_accepted(network: Network, change: ConfigChange) -> int:
+    """Propose the change as soon as the leader accepts it, and return its index."""
+    found: list[int] = []
+    leader = network.leader()
+
+    def proposed() -> bool:
+        with suppress(Busy):
+            found.append(network.core(leader).propose_config(change, network.now))
+            network.pump(network.nodes[leader])
+        return bool(found)
+
+    network.run_until(proposed)
+    return found[0]

@@ -7,44 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.unit.consensus.garbage import messages, number
 from tests.unit.consensus.solo import Solo, SoloPaxos, SoloRaft
-from zcluster.base.types import MS, Configuration, Entry, SnapshotMeta
+from zcluster.base.types import MS
 from zcluster.consensus import api
 
 NewSolo = type[Solo]
 
-ballot = st.builds(SoloPaxos.term, st.integers(0, 4), st.integers(0, 4))
-number = st.one_of(st.integers(-2, 6), ballot, st.sampled_from([1 << 16, 1 << 62, (1 << 63) - 1, -(1 << 63)]))
-replicas = st.lists(number, max_size=3).map(tuple)
-configurations = st.builds(Configuration, replicas, replicas, number)
-entry = st.builds(
-    Entry,
-    number,
-    number,
-    st.integers(0, 3),
-    st.one_of(st.binary(max_size=4), configurations.map(msgspec.msgpack.encode)),
-)
-entries = st.lists(entry, max_size=3).map(tuple)
-certificate = st.none() | st.tuples(number, number)
-messages = st.one_of(
-    st.builds(api.PreVoteRequest, number, number, number, certificate),
-    st.builds(api.PreVoteReply, number, st.booleans()),
-    st.builds(api.VoteRequest, number, number, number, certificate, st.booleans()),
-    st.builds(api.VoteReply, number, st.booleans()),
-    st.builds(api.AppendRequest, number, number, number, number, entries),
-    st.builds(api.AppendReply, number, st.booleans(), number, number, number, number, st.booleans()),
-    st.builds(api.Heartbeat, number, number, number, number, number, st.booleans(), number),
-    st.builds(api.HeartbeatReply, number, number, st.booleans()),
-    st.builds(api.InstallSnapshot, number, st.builds(SnapshotMeta, number, number, configurations, number)),
-    st.builds(api.TimeoutNow, number),
-    st.builds(api.TrialPrepare, number, number, number, certificate),
-    st.builds(api.TrialPromise, number, st.booleans(), number, st.booleans()),
-    st.builds(api.Prepare, number, number, number, number, certificate, number),
-    st.builds(api.Promised, number, st.booleans(), number, number, entries, number, st.booleans()),
-    st.builds(api.Accept, number, number, number, entries, number),
-    st.builds(api.Accepted, number, number, number, number, st.booleans(), st.booleans()),
-    st.builds(api.Rejected, number),
-)
 verbs = st.one_of(
     st.tuples(st.just("step"), st.one_of(st.integers(2, 3), number), number, messages),
     st.tuples(st.just("wait"), st.integers(0, 900)),

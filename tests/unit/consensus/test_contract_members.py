@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 
 import msgspec
 import pytest
 
-from tests.unit.consensus.network import Network
+from tests.unit.consensus.network import Network, propose_when_accepted
 from tests.unit.consensus.solo import Solo, refusal
 from zcluster.base.types import KIND_CONFIG, MS, NEVER, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange, TimeoutNow
@@ -22,21 +21,6 @@ NewNetwork = Callable[..., Network]
 
 def config_entry(index: int, term: int, voters: tuple[int, ...], learners: tuple[int, ...] = ()) -> Entry:
     return Entry(index, term, KIND_CONFIG, msgspec.msgpack.encode(Configuration(voters, learners, index)))
-
-
-def propose_when_accepted(network: Network, change: ConfigChange) -> int:
-    """At the leader, as soon as it agrees. Returns: the index."""
-    found: list[int] = []
-    leader = network.leader()
-
-    def proposed() -> bool:
-        with suppress(Busy):
-            found.append(network.core(leader).propose_config(change, network.now))
-            network.pump(network.nodes[leader])
-        return bool(found)
-
-    network.run_until(proposed)
-    return found[0]
 
 
 # -- membership --------------------------------------------------------------------------------------------------------

@@ -6,9 +6,8 @@ from functools import partial
 
 import pytest
 
-from tests.unit.consensus.network import Network
+from tests.unit.consensus.network import Network, propose_when_accepted
 from tests.unit.consensus.solo import SoloPaxos, refusal
-from tests.unit.consensus.test_contract_members import propose_when_accepted
 from zcluster.base.types import KIND_CONFIG, MS, PAXOS, Configuration, Entry
 from zcluster.consensus import membership as members
 from zcluster.consensus.api import (

@@ -12,7 +12,7 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.groups import memory
-from tests.unit.groups.test_groups import WATCHDOG_S, drain, offsets
+from tests.unit.groups.consuming import WATCHDOG_S, drain, offsets
 from zcluster.coordination.steps import Sleep, run
 from zcluster.errors import Compacted, LeaseExpired, LimitReached, NoQuorum, Timeout, Unknown
 from zcluster.streams import operations

@@ -13,6 +13,7 @@ from datetime import timedelta
 import pytest
 
 from tests.unit.groups import memory
+from tests.unit.groups.consuming import WATCHDOG_S, drain, offsets
 from zcluster.coordination.steps import run
 from zcluster.errors import (
     Closed,
@@ -28,8 +29,6 @@ from zcluster.errors import (
 from zcluster.streams.groups import balance, member, partition
 from zcluster.streams.groups.admin import all_groups
 from zcluster.streams.groups.info import Blocked
-
-WATCHDOG_S = 30
 
 
 @pytest.fixture(autouse=True)
@@ -54,20 +53,6 @@ def orders(client):
     orders = client.stream("orders")
     orders.append_all([b"%d" % number for number in range(10)])
     return orders
-
-
-def offsets(batch) -> list[int]:
-    return [record.offset for record in batch]
-
-
-def drain(group) -> list[int]:
-    """Commit everything that is left, and return its offsets."""
-    committed = []
-    while group.lag():
-        batch = group.next(WATCHDOG_S)
-        batch.commit()
-        committed += offsets(batch)
-    return committed
 
 
 def fail_on(group, *bad: int) -> list[list[int]]:

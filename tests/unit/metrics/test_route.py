@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.dashboard.test_server import FakeCluster, ask
+from tests.unit.dashboard.serving import FakeCluster, ask
 from zcluster.dashboard.server import Dashboard
 from zcluster.dashboard.view import Language
 from zcluster.metrics import serve

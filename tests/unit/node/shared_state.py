@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.node.test_replica import META0, ScriptedCore
+from tests.unit.node.scripted import META0, ScriptedCore
 from zcluster.base import wire
 from zcluster.base.types import KIND_FRAMES, MS, Entry
 from zcluster.consensus.api import Ready, Status

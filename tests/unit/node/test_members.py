@@ -2,43 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import msgspec
 import pytest
 
-from tests.unit.node.test_replica import META0, A, B, ScriptedCore, effects, make, refusal, result
+from tests.unit.node.membership import ask, commit, config_entry, confirm, in_force
+from tests.unit.node.scripted import META0, A, B, effects, make, refusal, result
 from zcluster.base import wire
-from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
+from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, Ready
 from zcluster.errors import Busy, InvalidInput
-from zcluster.node.replica import Replica
-from zcluster.node.requests import SHOW, MembershipRequest, decode_configuration
-
-
-def ask(replica: Replica, action: str, who: int, *, client: bytes = A, request: int = 1, at: int | None = None) -> None:
-    body = wire.encode(MembershipRequest(action, who, at))
-    replica.client_message(client, wire.MEMBERSHIP, request, body, 0)
-
-
-def confirm(replica: Replica, core: ScriptedCore, token: int = 1) -> dict[str, Any]:
-    """Let the barrier that the request waits for be confirmed."""
-    assert effects(replica) == {}
-    core.readys.append(Ready(seq=0, reads=[(token, replica.applied.index)]))
-    return effects(replica)
-
-
-def config_entry(index: int, term: int, voters: tuple[int, ...], learners: tuple[int, ...] = ()) -> Entry:
-    return Entry(index, term, KIND_CONFIG, msgspec.msgpack.encode(Configuration(voters, learners, index)))
-
-
-def commit(core: ScriptedCore, entry: Entry) -> None:
-    core.commit_index = entry.index
-    core.readys.append(Ready(seq=0, committed=(entry,)))
-
-
-def in_force(index: int, voters: tuple[int, ...], learners: tuple[int, ...] = ()) -> bytes:
-    return wire.encode([index, voters, learners, 0])
+from zcluster.node.requests import SHOW, decode_configuration
 
 
 def test_change_is_answered_once_committed() -> None:

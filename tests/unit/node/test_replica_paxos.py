@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.test_members import ask, commit, config_entry, confirm, in_force
-from tests.unit.node.test_replica import A, B, effects, make, refusal, result
+from tests.unit.node.membership import ask, commit, config_entry, confirm, in_force
+from tests.unit.node.scripted import A, B, effects, make, refusal, result
 from zcluster.base import wire
 from zcluster.base.types import Configuration, SnapshotMeta
 from zcluster.consensus.api import ADD_LEARNER

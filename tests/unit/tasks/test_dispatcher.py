@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
+from tests.unit.tasks.dispatcher_bench import LONG, A, B, Bench, C, F, P, context
 from zcluster.base.types import MS, NEVER
 from zcluster.tasks.protocol import (
     ANSWERED,
@@ -30,9 +29,7 @@ from zcluster.tasks.protocol import (
     Definition,
     Done,
     Loan,
-    Options,
     Output,
-    RecallReply,
     Result,
     RunResult,
     Submission,
@@ -44,70 +41,14 @@ from zcluster.tasks.router.invariants import check_invariants
 from zcluster.tasks.router.loans import Loans
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Placement
-from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.recovery import REPORT_WAIT_NS
 from zcluster.tasks.router.task import State, Task
 from zcluster.tasks.running import LoanTotals
 
-P = Definition(b"program", b"where it lies")
-F = Definition(b"f" * 16, b"pickled", "m:f")
-C = Context(b"context", P.key)
 DEFER_NS = Outgoing.DEFER_NS
 STUCK_NS = Placement.STUCK_NS
-LONG = 50 * MS
-A, B = 101, 102  # clients
 UNKNOWN = b"its function or context was never sent to the router"
-
-
-class Bench:
-    """A dispatcher, a clock, and what it said last."""
-
-    def __init__(self, queue_max: int = 100, attempts_max: int = 3) -> None:
-        rng = random.Random(1)
-        self.d = Dispatcher(
-            make_policy("round_robin", rng),
-            make_policy("round_robin", rng),
-            queue_max=queue_max,
-            attempts_max=attempts_max,
-        )
-        self.now = 1_000 * MS
-
-    def take(self) -> Actions:
-        if self.d.next_deadline() <= self.now:
-            self.d.deadline(self.now)
-        actions = self.d.take(self.now)
-        check_invariants(self.d)
-        return actions
-
-    def client(self, number: int = A) -> Actions:
-        self.d.client_joined(number)
-        self.d.learn(number, [P, F], [C])
-        return self.take()
-
-    def worker(self, key: int, held: list[TaskId] | None = None) -> Actions:
-        self.d.worker_joined(key, f"w{key}", held or [], self.now)
-        return self.take()
-
-    def submit(self, *numbers: int, client: int = A, flags: int = 0, context: Context = C) -> Actions:
-        tasks = [Submission(n, F.key, context.key, b"args%d" % n, flags) for n in numbers]
-        self.d.submit(client, tasks, [None] * len(tasks))
-        return self.take()
-
-    def done(self, key: int, *numbers: int, client: int = A, ns: int = LONG, status: int = RETURNED) -> Actions:
-        results = [RunResult(TaskId(client, n), status, b"r%d" % n, ns) for n in numbers]
-        self.d.done(key, Done(0, results), [None] * len(results), self.now)
-        return self.take()
-
-    def recalled(self, key: int, *answers: tuple[int, bool], client: int = A) -> Actions:
-        self.d.done(
-            key, Done(0, recalled=[RecallReply(TaskId(client, n), returned) for n, returned in answers]), [], self.now
-        )
-        return self.take()
-
-    def lost(self, key: int, running: int | None, *, charged: bool = True, client: int = A) -> Actions:
-        self.d.worker_lost(key, None if running is None else TaskId(client, running), charged, self.now)
-        return self.take()
 
 
 def task(number: int, client: int = A, flags: int = 0, context: Context = C) -> Assignment:
@@ -542,8 +483,6 @@ def test_buffers_travel_beside_their_tasks_and_results(bench: Bench) -> None:
 
 
 # -- what was asked for a task ----------------------------------------------------------------------------------------
-def context(key: bytes = b"other", program: Definition = P, **options: Any) -> Context:
-    return Context(key, program.key, (), b"", Options(**options))
 
 
 def test_higher_priorities_are_started_first_and_equal_ones_in_their_order(bench: Bench) -> None:

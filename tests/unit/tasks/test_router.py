@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.test_dispatcher import A, Bench, context
+from tests.unit.tasks.dispatcher_bench import A, Bench, context
 from zcluster.base import wire
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Result, TaskId

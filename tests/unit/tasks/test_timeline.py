@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.test_dispatcher import LONG, A, Bench
+from tests.unit.tasks.dispatcher_bench import LONG, A, Bench
 from zcluster.base.types import MS
 from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, Done, RunResult, TaskId
 from zcluster.tasks.router.timeline import Bar, Timeline

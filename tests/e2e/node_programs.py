@@ -1,0 +1,8 @@
+"""The paths of the programs that tests start in place of a replica."""
+
+from pathlib import Path
+
+DIVERGING = str(Path(__file__).with_name("diverging_node.py"))
+FAULTY = str(Path(__file__).with_name("faulty_node.py"))
+LINKED = str(Path(__file__).with_name("linked_node.py"))
+OLDER = str(Path(__file__).with_name("older_node.py"))

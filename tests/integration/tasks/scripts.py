@@ -1,0 +1,31 @@
+"""Run a script whose functions are called in a runner process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+HEAD = "import sys; from tests.integration.tasks.runners import Runner; runner = Runner(); run = runner.run"
+
+
+def script(directory: Path, text: str, *command: str, stdin: str | None = None) -> str:
+    """Run it as a file of its own, or as `command` says. Returns: what it wrote."""
+    file = directory / "script.py"
+    file.write_text(f"{HEAD}\n{textwrap.dedent(text)}\nrunner.close()\n")
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{directory}"}
+    done = subprocess.run(
+        [sys.executable, *(command or [str(file)])],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        cwd=directory,
+        env=environment,
+        input=stdin,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
