@@ -230,6 +230,12 @@ def test_a_large_file_is_divided_evenly(rows_of, record):
     assert sum(split.size for split in splits) == rows.size
 
 
+def test_columns_keeps_a_first_record_that_looks_like_a_header_of_years(rows_of):
+    people = "Ada,1990,2020\nBob,1985,2019\n"
+    assert read(rows_of(people)) == [{"Ada": "Bob", "1990": "1985", "2020": "2019"}]
+    assert [row["name"] for row in read(rows_of(people, columns=["name", "first", "last"]))] == ["Ada", "Bob"]
+
+
 def test_each_file_has_its_own_header_and_format(rows_of, tmp_path):
     rows_of("a,b\n1,2\n", "1.csv"), rows_of("b;a\n4;3\n", "2.csv"), rows_of('{"a": 5}', "3.jsonl")
     assert read(zcluster.rows(tmp_path)) == [{"a": "1", "b": "2"}, {"a": "3", "b": "4"}, {"a": 5}]
