@@ -1,6 +1,6 @@
 # The manual as a website. `bin/docs` adds the Python reference and the paths of this checkout.
 site_name: zcluster
-site_description: A whole distributed system on one machine
+site_description: A replicated store, durable jobs, streams, parallel tasks and model servers on one machine
 nav: # in the order of docs/README.md
   - Start: README.md
   - Contents: docs/README.md

@@ -1,4 +1,4 @@
-"""zcluster: a whole distributed system on one machine, for real.
+"""zcluster: a replicated store, durable jobs, streams, parallel tasks and model servers on one machine.
 
 >>> import zcluster
 >>> with zcluster.LocalCluster(nodes=3) as cluster:            # doctest: +SKIP

@@ -280,7 +280,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "start_failed": lambda e: f"cannot start processes: {e['reason']}",
     "write_failed": lambda e: f"cannot write cluster.json: {e['reason']}",
     "owner_gone": lambda e: "the program that owns the cluster has exited",
-    "log_trimmed": lambda e: f"{e['file']} was full: its older half was dropped",
+    "log_trimmed": lambda e: f"{e['file']} was full, and was rotated",
     "restart_asked": lambda e: "restart requested",
     "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
     "deployed": lambda e: f"deployed {e['module']}",

@@ -11,6 +11,7 @@
     app_problems  why services and consumers do not run
     shared_data   the state and the problems of etcd and NATS, after `up --kv`
     archive       the state and the problems of the archive
+    capacities    the use of each limit, and the problems of those that run out
     judge         the state of a cluster, its problems and their fixes
     notebook      the status as HTML
     overview      reads the jobs, streams and actors of a running cluster
