@@ -34,7 +34,7 @@ from zcluster.archive.format import (
 from zcluster.archive.history import History
 from zcluster.archive.target import Target
 from zcluster.base.types import Entry, Index
-from zcluster.errors import DamagedBackup, InvalidInput
+from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
 from zcluster.storage.backup_file import Backup, Manifest, open_backup, read_manifest
 from zcluster.storage.disk import PosixDisk, storage_error
 from zcluster.text.formatting import size_text
@@ -75,7 +75,7 @@ def _read_history(target: Target, name: str, progress: Tell) -> History | None:
     """Read a head, and add the objects that it does not name yet. If the head is lost, those are all objects."""
     doubts = []
     try:
-        with _checking(target, head_name(name)):
+        with checking(target, head_name(name)):
             head = decode_head(head_name(name), b"".join(target.read(head_name(name))))
     except DamagedBackup as damage:
         head = Head(history=name, cluster="")
@@ -137,21 +137,24 @@ def open_base(target: Target, history: str, base: Base, scratch: Path, progress:
     with ExitStack() as stack:
         try:
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=scratch))) / "base"
-            with open(path, "wb") as copy, _checking(target, name):
+            with open(path, "wb") as copy, checking(target, name):
                 for piece in target.read(name):
                     copy.write(piece)
                     progress(f"fetching a base, {size_text(copy.tell())}")
         except OSError as error:
             raise storage_error("store a copy of a base", scratch, error) from error
-        with _checking(target, name):
-            backup = stack.enter_context(open_backup(PosixDisk(), path, checked))
+        with checking(target, name):
+            try:
+                backup = stack.enter_context(open_backup(PosixDisk(), path, checked))
+            except FormatTooNew:  # a backup's format is read before its checksum
+                raise ValueError("its format is unknown; if a newer zcluster wrote it, use that one") from None
             if Base.of(backup.manifest) != base:
                 raise ValueError("it is another backup than the one that was archived")
         yield backup
 
 
 def _read_manifest(target: Target, name: str) -> Manifest:
-    with _checking(target, name):
+    with checking(target, name):
         start = b"".join(islice(target.read(name), 2))
         return read_manifest(Path(name), lambda size, offset: start[offset : offset + size])[0]
 
@@ -221,7 +224,7 @@ def _prefetched(
 
 
 def _fetch_log(target: Target, name: str) -> _Fetched:
-    with _checking(target, name):
+    with checking(target, name):
         data = b"".join(target.read(name))
         log = decode_log(name, data)
     return _Fetched(log.entries, log.previous, log_digest(data), len(data))
@@ -233,7 +236,7 @@ def missing(target: Target, name: str) -> DamagedBackup:
 
 
 @contextmanager
-def _checking(target: Target, name: str) -> Iterator[None]:
+def checking(target: Target, name: str) -> Iterator[None]:
     """Turn the errors of reading and decoding an object into a DamagedBackup that names it."""
     try:
         yield

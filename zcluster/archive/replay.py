@@ -17,9 +17,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from zcluster.archive.format import Base, Chain, time_after
+from zcluster.archive.format import Base, Chain, base_name, time_after
 from zcluster.archive.history import History, Moment, Range, choose_history, ranges_with, time_text
-from zcluster.archive.reading import Tell, open_base, read_entries, read_histories, silent
+from zcluster.archive.reading import Tell, checking, open_base, read_entries, read_histories, silent
 from zcluster.archive.target import Target, open_target
 from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt
 from zcluster.base.types import Configuration, Index, SnapshotMeta
@@ -138,7 +138,9 @@ def replay_from(source: Source, base: Base) -> Iterator[Replay]:
         tempfile.TemporaryDirectory(dir=source.scratch) as segments,
     ):
         source.progress("loading a base")
-        yield Replay(source, backup, Path(segments))
+        with checking(source.target, base_name(source.history.name, base)):
+            replay = Replay(source, backup, Path(segments))
+        yield replay
 
 
 @contextmanager

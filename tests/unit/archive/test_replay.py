@@ -194,10 +194,21 @@ def test_a_newer_format_is_not_taken_for_damage(archive):
 
 
 def test_verification_finds_a_base_that_the_log_does_not_lead_to(archive):
-    archive.machine.kv.revision += 1
+    archive.machine.sessions.registrations += 1
     path = archive.base()
     (problem,) = problems(archive)
     assert f"{path} has another state" in problem
+
+
+def test_a_base_with_a_malformed_state_or_format_is_passed_over(archive):
+    path = archive.base()
+    path.write_bytes(path.read_bytes().replace(b"zcbackup\2", b"zcbackup\x42"))
+    archive.work()
+    archive.machine.kv.revision += 1
+    archive.base()
+    warnings = []
+    assert restore(archive, warnings.append).index == archive.applied.index
+    assert len(warnings) == 2
 
 
 def test_ten_times_the_log_takes_no_more_memory(tmp_path, monkeypatch):
