@@ -48,15 +48,15 @@ def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
 
 def announce_stop(app: App, name: str, timeout: float) -> None:
     """Show what `down` is about to wait for. Warn where no archiver will finish: in a kill, or in a stopped cluster."""
-    from zcluster.admin.cluster import Cluster
-    from zcluster.config import find_directory
+    from zcluster.admin.access import Control
+    from zcluster.config import find_directory, load_spec
     from zcluster.errors import Error
 
     work = f"stopping {name}"
     with suppress(Error, OSError):  # a damaged cluster can still be stopped
-        cluster = Cluster(find_directory(name))
-        if timeout <= 0 or not cluster.running:
-            warn_of_incomplete_archive(app, cluster.spec)
-        elif cluster.spec.settings.archive:
+        spec = load_spec(find_directory(name))
+        if spec.settings.archive and timeout > 0 and Control(spec.path).running():
             work += f", and archiving its last writes for up to {timeout:g}s"
+        else:
+            warn_of_incomplete_archive(app, spec)
     app.transient(f"   {work} …")
