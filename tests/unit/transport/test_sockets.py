@@ -69,6 +69,7 @@ def test_sockets_are_made_in_one_place() -> None:
     assert [name for name, what in found if what.startswith("import zmq.asyncio")] == []
     forks = {name for name, what in found if what in ("fork()", "forkpty()")}
     assert forks == {
+        "bench/processes.py",  # in a launcher that has no socket
         "cli/lock_processes.py",
         "platform/linux.py",
         "platform/portable/exits.py",
@@ -78,11 +79,11 @@ def test_sockets_are_made_in_one_place() -> None:
         "tasks/worker/fork_server.py",
         "tasks/worker/zygote.py",
     }  # their children use no inherited ZeroMQ socket
-    # One spawns, one looks for an import's children, and the others only carry a program's settings over.
+    # One spawns, one uses pipes, one looks for an import's children, and the others carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}
     carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
-    assert users == {"sim/prove.py", "admin/job_program.py", *carriers}
+    assert users == {"sim/prove.py", "bench/processes.py", "admin/job_program.py", *carriers}
 
 
 @pytest.mark.shows(mistake="LINGER hangs the exit")
