@@ -1,20 +1,30 @@
-"""Checkpoints and a backup while the cluster serves: how long they take, and what writers notice of them.
+"""What checkpoints, a backup and the archive cost a cluster that serves, and how fast an archive is restored.
 
-Sixteen callers write to random keys all the time. The backup's time is that of the whole command.
+`load`: sixteen callers write to random keys all the time. The backup's time is that of the whole command.
+
+`archive`: 256 coroutines write for the time of three uploads. The archive is a directory on the cluster's own disk.
+
+`restore`: both logs overwrite the same keys, so their states have one size. A restore runs in a new process, and is
+timed until its data is in place. It stands beside the fastest writing: concurrent pipelines to one node, unarchived.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import multiprocessing
 import os
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from benchmarks import loads
-from benchmarks.scorecard import OWN, Experiment, Figures, Target, measure_one
+from benchmarks import loads, store
+from benchmarks.scorecard import ONE_NODE, OWN, Experiment, Figures, Target, beside, measure_one
 
 KEYS = 200_000
 CALLERS = 16
@@ -26,6 +36,18 @@ NOTHING = f"none, with {KEYS:,} keys of {VALUE_SIZE} B"
 ROUTINE, REQUESTED = (f"all nodes write a {kind} checkpoint" for kind in ("routine", "requested"))
 BACKUP = "a backup"
 DURATION, P99 = "duration, s", f"p99 of puts by {CALLERS} callers, ms"
+
+ARCHIVED = "zcluster-archive"
+ARCHIVED_SECONDS = 15
+SHORT_LOG, LONG_LOG = 100_000, 1_000_000
+PIPELINE_PUTS, PIPELINES = 1_000, 4
+
+PUTS = f"puts per second for {ARCHIVED_SECONDS} s, 256 callers"
+PUTS_P99 = "p99 of those puts, ms"
+GAPS = "gaps that they left in the archive"
+FASTEST_PUTS = f"puts per second in pipelines of {PIPELINE_PUTS:,}, without an archive"
+REPLAYED_PUTS = f"puts per second that a restore replays, from a log of {LONG_LOG:,}"
+RESTORE_MEMORY = {puts: f"peak memory of a restore, with a log of {puts:,} puts, MB" for puts in (SHORT_LOG, LONG_LOG)}
 
 
 async def write_until(kv: Any, keys: int, stop: asyncio.Event, latencies: list[float]) -> None:
@@ -103,7 +125,113 @@ def under_load(system: str, scale: float) -> Figures:
         return asyncio.run(stretches(cluster, client.aio.kv, keys, Path(directory, "backup")))
 
 
+# -- the archive ------------------------------------------------------------------------------------------------------
+# Its modules are imported where they are used, because a baseline may lack them.
+
+
+@contextmanager
+def archived_cluster(system: str, archive: str) -> Iterator[Any]:
+    """Provide the client of a new cluster whose archive has its first base. The archive is complete afterwards."""
+    from zcluster.system import archive_progress
+
+    with loads.own_cluster(system, archive=archive) as (cluster, client):
+        while not (progress := archive_progress.read(cluster.directory, archive)) or not progress.complete_ms:
+            time.sleep(0.05)
+        yield client
+
+
+def count_gaps(archive: str) -> int:
+    from zcluster.archive.reading import read_histories, silent
+    from zcluster.archive.target import open_target
+
+    (history,) = read_histories(open_target(archive), silent)
+    return len(history.ranges()) - 1
+
+
+def sustained_puts(client: Any, scale: float) -> Figures:
+    result = store.own_load(client, is_get=False, callers=256, seconds=ARCHIVED_SECONDS * scale)
+    return {PUTS: result.throughput_per_s, PUTS_P99: result.latency.p99 / 1000}
+
+
+def archiving(system: str, scale: float) -> Figures:
+    if system != ARCHIVED:
+        with loads.own_cluster(OWN) as (_, client):
+            return sustained_puts(client, scale)
+    with tempfile.TemporaryDirectory() as archive:
+        with archived_cluster(OWN, archive) as client:
+            figures = sustained_puts(client, scale)
+        return figures | {GAPS: count_gaps(archive)}
+
+
+def fastest_puts_per_s(system: str, seconds: float) -> float:
+    keys, value = store.keys(), store.WORK.value()
+    with loads.own_cluster(system) as (_, client):
+
+        async def send_pipeline() -> None:
+            async with client.aio.kv.pipeline() as pipeline:
+                for key in itertools.islice(keys, PIPELINE_PUTS):
+                    pipeline.put(key, value)
+
+        return loads.many_callers(send_pipeline, PIPELINES, seconds).throughput_per_s * PIPELINE_PUTS
+
+
+class Restored(NamedTuple):
+    puts_per_s: float
+    memory_mb: float
+
+
+def restore_here(archive: str, puts: int) -> Restored:
+    from zcluster.admin.restore import restore
+    from zcluster.archive.history import Moment
+
+    seeded_at = []
+    began = time.perf_counter()
+    cluster, _, manifest = restore(
+        Moment(archive), f"restored-{os.getpid()}", {}, seeded=lambda _: seeded_at.append(time.perf_counter())
+    )
+    asyncio.run(run_python("-m", "zcluster", "-c", str(cluster.directory), "-q", "down", "--purge", "--yes"))
+    if manifest.revision != puts:
+        raise RuntimeError(f"{manifest.revision} of {puts} puts were restored")
+    return Restored(puts / (seeded_at[0] - began), loads.memory_mb([os.getpid()]))
+
+
+def write_and_restore(system: str, puts: int) -> Restored:
+    with tempfile.TemporaryDirectory() as archive:
+        with archived_cluster(system, archive) as client:
+            loads.fill(client, itertools.islice(store.keys(), puts), store.WORK.value())
+        if len(list(Path(archive).glob("*/*/base/*"))) != 1:
+            raise RuntimeError("the archive has a later base, so a restore would not replay the whole log")
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+            return pool.submit(restore_here, archive, puts).result()
+
+
+def restoring(system: str, scale: float) -> Figures:
+    short = write_and_restore(system, int(SHORT_LOG * scale))
+    long = write_and_restore(system, int(LONG_LOG * scale))
+    return {
+        FASTEST_PUTS: fastest_puts_per_s(system, 3 * scale),
+        REPLAYED_PUTS: long.puts_per_s,
+        RESTORE_MEMORY[SHORT_LOG]: short.memory_mb,
+        RESTORE_MEMORY[LONG_LOG]: long.memory_mb,
+    }
+
+
 EXPERIMENTS = {
+    "archive": Experiment(archiving, (OWN, ARCHIVED), targets=[beside(PUTS, OWN, 0.9, ARCHIVED, main=True)]),
+    "restore": Experiment(
+        restoring,
+        (ONE_NODE,),
+        rounds=1,
+        targets=[
+            Target("a replay beside the fastest writing", (REPLAYED_PUTS, ONE_NODE), (FASTEST_PUTS, ONE_NODE), 1),
+            Target(
+                "memory for ten times the log",
+                (RESTORE_MEMORY[LONG_LOG], ONE_NODE),
+                (RESTORE_MEMORY[SHORT_LOG], ONE_NODE),
+                1.1,
+            ),
+        ],
+    ),
     "load": Experiment(
         under_load,
         (OWN,),
@@ -112,7 +240,7 @@ EXPERIMENTS = {
             Target(f"p99 of puts during: {kind}", (f"{kind}: {P99}", OWN), (f"{NOTHING}: {P99}", OWN), bound)
             for kind, bound in ((ROUTINE, 1.2), (BACKUP, 1.3))
         ],
-    )
+    ),
 }
 
 if __name__ == "__main__":

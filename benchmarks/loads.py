@@ -94,7 +94,7 @@ def one_caller(call: Callable[[], object], seconds: float) -> Result:
 
 def many_callers(call: Callable[[], Awaitable[object]], callers: int, seconds: float) -> Result:
     """Repeat a call in each of `callers` coroutines, after a warm-up."""
-    return checked(run_load("call", Load(callers=callers, duration_s=seconds, warmup_s=seconds / 5), call, {}))
+    return checked(run_load("call", Load(callers=callers, duration_s=seconds, warmup_s=min(1, seconds / 5)), call, {}))
 
 
 def many_processes(caller: Caller, processes: int, seconds: float) -> Result:

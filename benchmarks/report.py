@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from benchmarks import adapters, chart, failover, gateway, jobs, map_reduce, store, streams, tasks
+from benchmarks import adapters, backup, chart, failover, gateway, jobs, map_reduce, store, streams, tasks
 from benchmarks.isolation import ROOT, uninterrupted
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
 from benchmarks.scorecard import (
@@ -96,7 +96,9 @@ TABLES = {
         {adapters.ONE_HOST: "one host", adapters.TWO_HOSTS: "two hosts", jobs.CELERY: "Celery"},
     ),
     "operations": Table(["failover", "recovery", "startup"], NODES | {ETCD: "etcd"}),
-    "backup": Table(["backup"], OURS, pivot="background work"),
+    "backup": Table(["backup.load"], OURS, pivot="background work"),
+    "archive": Table(["backup.archive"], {OWN: "without an archive", backup.ARCHIVED: "with an archive"}),
+    "restore": Table(["backup.restore"], {ONE_NODE: "1 node"}),
     "costs": Table(["costs"], NODES, pivot="operation and process"),
 }
 
