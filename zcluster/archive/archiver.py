@@ -23,7 +23,7 @@ from zcluster.archive.source import Position, Source
 from zcluster.archive.target import Target
 from zcluster.archive.writer import HistoryWriter, OtherHistory, with_last_chain
 from zcluster.archive.writes import is_write
-from zcluster.base.types import KIND_FRAMES, Entry, Index
+from zcluster.base.types import KIND_FRAMES, Entry
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Error
 from zcluster.system.archive_progress import ArchiveProgress

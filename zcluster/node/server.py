@@ -37,6 +37,7 @@ from zcluster.node.disk_thread import DiskThread
 from zcluster.node.files.effects import FileRead
 from zcluster.node.files.fetch import FileRequest
 from zcluster.node.files.keeper import NodeFiles
+from zcluster.node.log_export import LogExport
 from zcluster.node.meter import Meter
 from zcluster.node.observe import EventRecorder, describe_log, describe_node, log
 from zcluster.node.peers import AddressBook, DeathWatch
@@ -181,6 +182,7 @@ class Server:
         self._senders, self._receiver = connections.senders, connections.receiver
         self._file_links = connections.file_links
         self._network, self._faults = connections.network, connections.network.faults
+        self._export = LogExport(self.replica, store, self._settings_watch, self._log_reads, self._clients.send)
         self._meter = Meter()
         self._events = EventLog(spec.path)
         self._recorder = self._new_recorder()
@@ -397,7 +399,7 @@ class Server:
     def _feed(self, now: Nanoseconds, peer_messages: Any, requests: Any) -> None:
         """Give the replica this turn's inputs: disk results, messages, requests, deaths and checkpoint transfers.
 
-        Requests for the status, for a check of files and for network faults are answered here instead.
+        Requests for the status, for entries, for a check of files and for network faults are answered here instead.
         """
         replica = self.replica
         completion = self._take_completion(now)
@@ -427,6 +429,8 @@ class Server:
                 self._clients.send(client, wire.pack_head(wire.RESULT, request), self._encode(status))
             elif kind == wire.CHECK_FILES:
                 self._check_files(client, request, body)
+            elif kind == wire.ENTRIES:
+                self._export.take((client, request), body)
             elif kind == wire.FAULTS:
                 self._order_faults(client, request, body, now)
             else:
@@ -446,6 +450,7 @@ class Server:
             source = self._name_of(installed.sender) or installed.sender
             self._recorder.record("checkpoint_received", index=meta.index, **{"from": source})
             replica.install(installed.sender, installed.incarnation, installed.message, installed.machine, now)
+            self._export.checkpoint_received()
         for to, ok in self._senders.receive(now):
             self._poller.stale = True
             log(self._node, f"checkpoint to replica {to}: {'delivered' if ok else 'not delivered'}")
@@ -543,7 +548,7 @@ class Server:
         """Have old checkpoints and the log behind them deleted in the background, and tell the file sweeper."""
         self._files.checkpoint_added()
         keeps_from = self.replica.core.keeps_from
-        self._writer.trim(lambda: min(self._prune(), keeps_from))
+        self._writer.trim(lambda: min(self._prune(), keeps_from, self._export.keeps_from()))
 
     def _prune(self) -> Index:
         """In the log's helper thread: let old checkpoints go. Returns the first index that the log must keep."""

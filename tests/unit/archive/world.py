@@ -1,0 +1,270 @@
+"""A clock, a cluster and a target in memory around the real archiver, and a model of what its archive must hold.
+
+A state is a running hash of the entries, and a base holds just that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from zcluster.archive.archiver import Archiver
+from zcluster.archive.format import Base, Setup, base_name, decode_head, decode_log, head_name, log_digest, log_name
+from zcluster.archive.ledger import Ledger
+from zcluster.archive.source import Position
+from zcluster.base import wire
+from zcluster.base.types import KIND_FRAMES, KIND_NOOP, Entry
+from zcluster.errors import DamagedBackup, NoQuorum, StorageError
+from zcluster.system.archive_progress import ArchiveProgress
+
+HOUR = 3_600_000
+DAY = 24 * HOUR
+KEEP = 7 * DAY
+
+
+class Killed(BaseException):
+    pass
+
+
+class Logged(NamedTuple):
+    entry: Entry
+    state: bytes
+    wall_ms: int
+    true_ms: int
+    is_write: bool
+
+
+def applied(state, entry):
+    return hashlib.sha256(state + entry.data).digest()
+
+
+class MemoryTarget:
+    """Each change may fail before or after its effect, as `World.hazard` decides."""
+
+    address = "memory"
+
+    def __init__(self, world):
+        self.objects = {}
+        self.is_down = False
+        self._world = world
+
+    def _reach(self):
+        self._world.hazard()
+        if self.is_down:
+            raise StorageError("the target is down")
+
+    def create(self, name, content):
+        self._reach()
+        is_new = name not in self.objects
+        self.objects.setdefault(name, content)
+        self._reach()
+        return is_new
+
+    def replace(self, name, content):
+        self._reach()
+        self.objects[name] = content
+        self._reach()
+
+    def delete(self, name):
+        self._reach()
+        self.objects.pop(name, None)
+        self._reach()
+
+    def read(self, name):
+        self._reach()
+        if name not in self.objects:
+            raise FileNotFoundError(name)
+        yield self.objects[name]
+
+    def children(self, folder):
+        self._reach()
+        return sorted(name.removeprefix(f"{folder}/") for name in self.objects if name.startswith(f"{folder}/"))
+
+
+class World:
+    """The archiver's `Host` and `Source`. `log[i]` describes entry i."""
+
+    cluster = "shop"
+
+    def __init__(self, seed=0):
+        self.random = random.Random(seed)
+        self.target = MemoryTarget(self)
+        self.owner = "original"
+        self.now = 0
+        self.wall_offset = 1_800_000_000_000
+        self.log = [Logged(Entry(0, 0, KIND_NOOP, b""), b"", 0, 0, False)]
+        self.first_kept = self.term = self.version = 1
+        self.hold_from = 1
+        self.cut_off_at = None  # if set, only a node with this index answers
+        self.settings = {}
+        self.ledger = None
+        self.progress = ArchiveProgress(target="memory")
+        self.events = []
+        self.jobs = []
+        self.are_jobs_stuck = False
+        self.fault_rate = 0.0
+        self.hazards = 0
+        self.planned_faults = {}
+        self.archiver = None
+        self.write()
+
+    # -- what happens
+    def hazard(self):
+        self.hazards += 1
+        if self.hazards in self.planned_faults:
+            raise self.planned_faults[self.hazards]
+        if self.random.random() < self.fault_rate:
+            raise self.random.choice([Killed(), StorageError("no answer")])
+
+    def _commit(self, frame, is_write=False):
+        self.now += 1
+        data = wire.encode_payload(wire.GROUP_FRAMES, self.wall_ms(), [frame]) if frame else b""
+        entry = Entry(len(self.log), self.term, KIND_FRAMES if frame else KIND_NOOP, data)
+        self.log.append(Logged(entry, applied(self.log[-1].state, entry), self.wall_ms(), self.now, is_write))
+
+    def write(self, size=8):
+        self._commit(wire.encode([7, 1, 0, [[wire.OP_PUT, "key", self.random.randbytes(size)]]]), is_write=True)
+
+    def upkeep(self):
+        operation = self.random.choice([[wire.OP_MARK], [wire.OP_REGISTER], [wire.OP_TICK, 1, 2, 3]])
+        self._commit(wire.leader_frame([operation]))
+
+    def elect(self):
+        self.term += 1
+        self._commit(None)
+
+    def compact(self):
+        self.first_kept = max(self.first_kept, self.hold_from)
+
+    def lose_log(self):
+        self.first_kept = len(self.log)
+
+    def kill(self):
+        self.archiver = None
+        self.jobs = []
+
+    def step(self):
+        """Run the archiver, a new one if it is dead, and then its background jobs. Return its pause."""
+        with suppress(Killed):
+            self.archiver = self.archiver or Archiver(self, self, self.target, KEEP, self.progress)
+            pause_ms = self.archiver.step()
+            while self.jobs and not self.are_jobs_stuck:
+                job, future = self.jobs.pop()
+                try:
+                    future.set_result(job())
+                except (StorageError, NoQuorum) as error:
+                    future.set_exception(error)
+            return pause_ms
+        self.kill()
+        return 1000
+
+    def run(self, span_ms=10_000):
+        end = self.now + span_ms
+        while self.now < end:
+            self.now += self.step()
+
+    def pass_days(self, days, action):
+        for _ in range(days):
+            self.now += DAY
+            action()
+            self.run()
+
+    # -- Source
+    def position(self):
+        if self.cut_off_at is not None:
+            return Position(index=self.cut_off_at)
+        return Position(index=len(self.log) - 1, term=self.term, is_settled=True, version=self.version)
+
+    def fetch(self, first, bytes_max):
+        if self.random.random() < self.fault_rate:
+            return []
+        if first < self.first_kept:
+            return None
+        stop = min(first + self.random.randint(1, 3), self.position().index + 1)
+        ballot = self.random.randrange(9)
+        return [msgspec.structs.replace(logged.entry, epoch=ballot) for logged in self.log[first:stop]]
+
+    # -- Host
+    def wall_ms(self):
+        return self.now + self.wall_offset
+
+    def monotonic_ms(self):
+        return self.now
+
+    def new_history(self):
+        return f"id/{self.random.getrandbits(64):x}"
+
+    def setup(self):
+        return Setup(time_ms=self.wall_ms(), settings=self.settings, deployments=[])
+
+    def load_ledger(self):
+        return self.ledger and msgspec.json.decode(self.ledger, type=Ledger)
+
+    def save_ledger(self, ledger):
+        self.hazard()
+        self.ledger = msgspec.json.encode(ledger)
+
+    def report(self, progress):
+        self.progress = progress
+
+    def record(self, event, **facts):
+        self.events.append(facts.get("code", event))
+
+    def start(self, job):
+        future = Future()
+        self.jobs.append((job, future))
+        return future
+
+    def store_base(self, target, history):
+        if self.cut_off_at is not None:
+            raise NoQuorum("no leader")
+        last = self.log[-1]
+        base = Base(index=last.entry.index, log_time_ms=last.wall_ms, created_ms=self.wall_ms(), blake2b="")
+        target.create(base_name(history, base), last.state)
+        return base
+
+    def verify_base(self, target, history, base):
+        name = base_name(history, base)
+        if b"".join(target.read(name)) != self.log[base.index].state:
+            raise DamagedBackup(f"{name} is damaged")
+
+    # -- the model
+    def histories(self):
+        return {name.removesuffix("/head.json") for name in self.target.objects if name.endswith("/head.json")}
+
+    def head(self):
+        name = head_name(self.progress.history)
+        return decode_head(name, self.target.objects[name])
+
+    def restorable(self):
+        """Return the indices that can be restored. All that the head names must exist, and give the true states."""
+        if self.progress.history not in self.histories():
+            return set()
+        head, objects = self.head(), self.target.objects
+        states = {base.index: objects[base_name(head.history, base)] for base in head.bases}
+        for chain in head.chains:
+            index, digest = chain.first_index, None
+            while index <= chain.last_index:
+                name = log_name(head.history, index)
+                log = decode_log(name, objects[name])
+                assert digest in (None, log.previous)
+                digest = log_digest(objects[name])
+                for entry in log.entries:
+                    if index - 1 in states:
+                        states[index] = applied(states[index - 1], entry)
+                    index += 1
+            assert index == chain.last_index + 1 and digest in (None, chain.digest)
+        assert all(state == self.log[index].state for index, state in states.items())
+        return set(states)
+
+    def writes(self):
+        return [logged for logged in self.log if logged.is_write]
+
+    def is_archived(self):
+        last_write = self.writes()[-1].entry.index
+        return min(max(self.restorable(), default=0), self.progress.index) >= last_write
