@@ -50,6 +50,7 @@ nav: # in the order of docs/README.md
       - docs/simulator.md
       - docs/benchmarking.md
   - Reference:
+      - docs/python.md
       - docs/reference.md
       - docs/json.md
       - docs/status.md
@@ -57,19 +58,16 @@ nav: # in the order of docs/README.md
       - docs/performance.md
       - examples/README.md
       - docs/glossary.md
-      - Python API: # written by bin/docs
+      - Python docstrings: # written by bin/docs from docs/python.md
           - reference/clusters-and-clients.md
           - reference/store.md
-          - reference/actors.md
-          - reference/services.md
-          - reference/map-reduce.md
-          - reference/jobs.md
-          - reference/streams.md
-          - reference/moving.md
           - reference/coordination.md
+          - reference/streams.md
+          - reference/jobs.md
+          - reference/applications.md
+          - reference/tasks-and-actors.md
           - reference/testing.md
           - reference/errors.md
-          - reference/events-metrics.md
   - Internals:
       - docs/ARCHITECTURE.md
       - docs/extending.md

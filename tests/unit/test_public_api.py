@@ -1,8 +1,9 @@
-"""`REFERENCE` in bin/docs lists the whole public API, and the internal members of its classes stay out of `help()`."""
+"""docs/python.md lists the whole public API, and the internal members of its classes stay out of `help()`."""
 
 from __future__ import annotations
 
 import abc
+import functools
 import inspect
 import itertools
 import pkgutil
@@ -17,7 +18,8 @@ from tests.bin_scripts import load_script
 from zcluster.api import AsyncClient
 
 ROOT = Path(__file__).parents[2]
-REFERENCE = load_script("docs").REFERENCE
+DOCS = load_script("docs")
+REFERENCE = DOCS.public_names()
 PACKAGES = ("apps", "coordination", "jobs", "objects", "streams", "testing")
 NEED_EXTRAS = ("zcluster.django.", "zcluster.joblib.")
 """The names below these are not imported here. Building the site fails if one of them does not exist."""
@@ -25,15 +27,14 @@ PAGES_ON_INTERNALS = ("ARCHITECTURE.md", "extending.md")
 OPAQUE_RESULTS = {
     *("Bounded", "Lines", "Live", "Rows", "PlainSnapshot", "QueuedAppend"),  # only passed on, displayed or awaited
     *("Event", "Figures"),  # dictionaries
-    *("AsyncTasks", "ClusterSpec", "ConsumerReport", "Declared", "Gateway"),
-    *("StreamBackend", "TaskPool"),
+    *("ClusterSpec", "Gateway"),
 }
 """Public calls return these classes, but their members are not promised."""
 
 
 @pytest.fixture(scope="module")
 def listed() -> dict[str, object]:
-    """The objects of the reference by their short names, with the names of each listed package."""
+    """The objects of the reference by their short names."""
     objects = {}
     for path in itertools.chain(*REFERENCE.values()):
         name = path.rpartition(".")[2]
@@ -41,8 +42,6 @@ def listed() -> dict[str, object]:
             objects[name] = None
             continue
         objects[name] = pkgutil.resolve_name(path)
-        if inspect.ismodule(objects[name]):
-            objects.update({member: getattr(objects[name], member) for member in objects[name].__all__})
     return objects
 
 
@@ -92,13 +91,43 @@ def test_every_class_that_a_public_call_returns_is_listed(listed: dict[str, obje
     assert returned - set(listed) - OPAQUE_RESULTS == set()
 
 
+def test_each_name_links_to_its_definition() -> None:
+    for name, file in DOCS.SOURCE_LINK.findall(DOCS.PYTHON_API.read_text()):
+        definition = rf"^(class|def) {name.rpartition('.')[2]}\b"
+        assert re.search(definition, (ROOT / f"{file}.py").read_text(), re.MULTILINE), name
+
+
+def methods_and_properties(cls: type) -> set[str]:
+    """Return the public ones, without those that `cls` inherits from other libraries."""
+    names = set()
+    for base in cls.__mro__:
+        for name, value in vars(base).items():
+            is_call = inspect.isfunction(value) or isinstance(value, property | functools.cached_property)
+            if is_call and base.__module__.startswith("zcluster"):
+                names.add(name)
+    return names & public_members(cls)
+
+
+def test_a_row_that_lists_members_has_all_of_them(listed: dict[str, object]) -> None:
+    rows = re.findall(r"^\| (.*) \| .* \| (`.*) \|$", DOCS.PYTHON_API.read_text(), re.MULTILINE)
+    assert len(rows) > 20
+    for names, members in rows:
+        expected = set()
+        for name in re.findall(r"(\w+)`\]", names):
+            cls = listed[name]
+            if inspect.isclass(cls) and not name.startswith("Async"):
+                inherited = public_members(cls.__base__) if cls.__base__ in listed.values() else set()
+                expected |= methods_and_properties(cls) - inherited
+        assert set(re.findall(r"\w+", members)) == expected, names
+
+
 def test_the_page_of_errors_has_only_errors() -> None:
     assert all(issubclass(pkgutil.resolve_name(path), zcluster.Error) for path in REFERENCE["Errors"])
 
 
 def test_the_async_client_has_every_call_of_the_blocking_one() -> None:
     only_blocking = public_members(zcluster.Client) - public_members(AsyncClient)
-    assert only_blocking == {"address", "aio", "closed", "pool", "spec"}
+    assert only_blocking == {"address", "aio", "closed", "spec"}
 
 
 @pytest.mark.parametrize(
@@ -110,10 +139,12 @@ def test_the_async_client_has_every_call_of_the_blocking_one() -> None:
         ("LocalCluster", "still_answering", "kill"),
         ("ActorFuture", "settle_error", "cancel"),
         ("Lease", "renew_at", "alive"),
+        ("apps.Application", "launch", "drain"),
+        ("streams.Stream", "backend", "append"),
     ],
 )
 def test_help_omits_internals_that_still_exist(owner: str, internal: str, public: str) -> None:
-    cls = getattr(zcluster, owner)
+    cls = pkgutil.resolve_name(f"zcluster.{owner}")
     shown = re.findall(r"^ \|  (\w+)", pydoc.plaintext.document(cls), re.MULTILINE)
     assert public in shown
     assert internal not in shown
