@@ -35,6 +35,7 @@ import msgspec
 
 from zcluster import config, events, platform
 from zcluster.admin import lifecycle, redeploy
+from zcluster.admin.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
@@ -107,6 +108,7 @@ def restore(
             f"data first: {config.command(directory)} down --purge"
         )
     check_balance(settings_given)
+    settings_given = prepare_archive(settings_given, directory)
     if isinstance(source, Moment):
         _, manifest = seed_from_archive(
             source, name, directory, settings_given, copying=copying, replaying=replaying, warn=warn

@@ -45,7 +45,7 @@ DELAY_MS_MAX: Final = {
     "router": 1_000,
     "jobs": 1_000,
     "gateway": 1_000,
-    "archiver": 1_000,
+    "archiver": 5_000,
 }
 IMPORT_AGAIN_MS: Final = 5_000
 """The pause before a job runner that could not import its modules, or could not be started, is tried again."""

@@ -1,0 +1,83 @@
+"""The setting `archive`: its addresses, and the targets and clusters that are refused."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from zcluster import config
+from zcluster.admin import directory, lifecycle
+from zcluster.admin.archive_report import describe_archive
+from zcluster.admin.archiving import prepare_archive
+from zcluster.cli.shared.settings import gather, parse_value
+from zcluster.errors import Conflict, InvalidInput
+from zcluster.status.archive import explain_archive
+from zcluster.status.replies import SupervisorReply
+from zcluster.supervisor.archiving import with_variables
+
+
+@pytest.fixture(autouse=True)
+def places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "ada"))
+    monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
+
+
+def test_a_path_starts_where_it_was_written(tmp_path: Path) -> None:
+    file = tmp_path / "app" / "zcluster.toml"
+    file.parent.mkdir()
+    file.write_text('archive = "saved"')
+    assert gather({}, config_file=file)["archive"].value == f"{tmp_path}/app/saved"
+    assert gather({"archive": "saved/"})["archive"].value == f"{tmp_path}/saved"
+    assert parse_value("archive", "~/saved") == f"{tmp_path}/ada/saved"
+
+
+def test_the_retention_may_have_a_unit() -> None:
+    assert parse_value("archive_keep_seconds", "30d") == 2_592_000
+
+
+@pytest.mark.parametrize(
+    "value", ["s3://key:secret@bucket", "s3://bucket?key=secret", "s3:/bucket", "s3://", "gs://bucket", "off", "a\0", 7]
+)
+def test_a_mistaken_address_is_not_taken_for_a_directory(value: object) -> None:
+    with pytest.raises(InvalidInput) as refusal:
+        config.make_settings(archive=value)
+    assert "secret" not in str(refusal.value)
+
+
+def test_only_a_new_directory_is_created(tmp_path: Path) -> None:
+    archive = tmp_path / "disk" / "shop"
+    prepare_archive({"archive": archive}, None, current=str(archive))
+    assert not archive.exists()
+    prepare_archive({"archive": archive}, None)
+    assert archive.stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("path", ["home/shop", "link/shop/saved", "file"])
+def test_an_unusable_directory_creates_no_cluster(tmp_path: Path, path: str) -> None:
+    (tmp_path / "link").symlink_to("home")
+    (tmp_path / "file").touch()
+    with pytest.raises(InvalidInput, match="archive"):
+        lifecycle.up("shop", {"archive": path})
+    assert not (tmp_path / "home").exists()
+
+
+def test_a_cluster_with_shared_data_has_no_archive() -> None:
+    spec = directory.create("shop", config.make_settings())
+    config.save_spec(replace(spec, format=config.SHARED_DATA_FORMAT))
+    with pytest.raises(Conflict, match="--kv"):
+        lifecycle.up("shop", {"archive": "saved"})
+
+
+def test_an_older_supervisor_is_reported() -> None:
+    spec = directory.create("shop", config.make_settings(archive="saved"))
+    archive = describe_archive(spec, SupervisorReply(pid=1, version="0.5.0", processes=[]), {})
+    problems, _ = explain_archive(archive)
+    assert (archive.state, problems[-1].code) == ("unsupported", "archiver_failed")
+
+
+def test_new_keys_do_not_inherit_an_old_token() -> None:
+    environment = {"PATH": "/bin", "AWS_ACCESS_KEY_ID": "old", "AWS_SESSION_TOKEN": "old"}
+    assert with_variables(environment, {"AWS_ACCESS_KEY_ID": "new"}) == {"PATH": "/bin", "AWS_ACCESS_KEY_ID": "new"}
