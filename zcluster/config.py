@@ -357,7 +357,7 @@ def archive_address(given: object, base: Path | str = "") -> str:
         return text.rstrip("/")
     if resembles_address(text) or text.lower().startswith("s3:"):
         raise InvalidInput(
-            f"archive must be a directory or s3://BUCKET/PREFIX, not {hide_secrets(text)}; credentials and the "
+            "archive must be a directory or s3://BUCKET/PREFIX, without a login or options; credentials and the "
             "endpoint come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL"
         )
     if text.lower() in ("0", "off", "none", "false", "no"):

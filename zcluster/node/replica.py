@@ -409,6 +409,7 @@ class Replica:
         self.unwritten = UnwrittenFiles()
         self.captured_files: Sequence[OwnedFile] = ()
         self.disk_is_low = False
+        self.refuses_writes = False
         self._held_capture: tuple[SnapshotMeta, Snapshot] | None = None  # until its files are written
         self._verify_death = verify_death
         self._name_of = name_of
@@ -881,6 +882,8 @@ class Replica:
 
     # -- requests: each one answers, or raises an error that `client_message` sends -----------------------------------
     def _take_write(self, waiter: Waiter, body: bytes) -> None:
+        if self.refuses_writes:
+            raise Busy("the cluster is stopping")
         if self.unwritten.is_full:
             raise self.unwritten.refusal()
         if self._backlog.full:

@@ -51,6 +51,7 @@ from zcluster.storage.disk import Disk
 from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
+from zcluster.system.archive_control import ACCEPT_WRITES, REFUSE_WRITES
 from zcluster.system.settings_watch import SettingsWatch
 from zcluster.text import engine_words as words
 from zcluster.transport.links import Envelope
@@ -223,6 +224,8 @@ class Server:
         """Serve until SIGTERM or SIGINT, then stop cleanly."""
         signal.signal(signal.SIGTERM, self._on_signal)
         signal.signal(signal.SIGINT, self._on_signal)
+        signal.signal(REFUSE_WRITES, self._on_write_signal)
+        signal.signal(ACCEPT_WRITES, self._on_write_signal)
         self._connections.connect(self._spec)
         damage = self._store.recovered.damage
         self._recorder.started(self._me.incarnation, str(damage) if damage is not None else None)
@@ -271,6 +274,9 @@ class Server:
 
     def _name_of(self, replica: int) -> str | None:
         return self._spec.node_name(replica)
+
+    def _on_write_signal(self, signum: int, frame: object) -> None:
+        self.replica.refuses_writes = signum == REFUSE_WRITES
 
     def _on_signal(self, signum: int, frame: object) -> None:
         self._stopping = True
