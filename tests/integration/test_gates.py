@@ -113,6 +113,7 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
     stand_ins = {
         "install": "echo /bin/sh",  # the real one changes the machine. The shell stands in for Python
+        "newcomer": 'exec .ci/without-optional /bin/sh bin/test "$@"',
         "without-optional": 'echo hidden; exec "$@"',
     }
     for name, text in stand_ins.items():
