@@ -3,7 +3,8 @@
 
 Everywhere: notes to finish something later, and `raise NotImplementedError`. In the library (the `zcluster` package):
 `print` outside the command line, the module-level functions of `random` (a seeded `random.Random` is handed in
-instead), `breakpoint`, and outside `platform` the paths and calls that differ by kernel.
+instead), `breakpoint`, and outside `platform` the paths and calls that differ by kernel. In its docstrings: a section
+that runs on from the text, and the usual phrases that restate an exception's name and give no cause.
 """
 
 from __future__ import annotations
@@ -25,6 +26,12 @@ _SUSPECT = re.compile(r"NotImplemented|print\(|breakpoint|random\.(?!Random\b)")
 _KERNEL = re.compile(
     r"""["'](/proc|/sys|/dev/shm)\b|\bos\.(fsync|fdatasync|waitid|pipe2|sched_[gs]etaffinity|posix_fallocate)\b"""
     r"|\.(pidfd_\w+|epoll\(|eventfd\w*|memfd_create|prctl|prlimit|sigwaitinfo|SIGRTMIN|SOCK_SEQPACKET|F_OFD_\w+)"
+)
+_SECTION = r"\b(Args|Attributes|Raises|Returns|Yields):"
+_RUN_ON_SECTION = re.compile(rf"{_SECTION} \S|\n(?<=\S\n) +{_SECTION}\n")
+_NO_CAUSE = re.compile(
+    r": (The|An?) ((input|argument|option|setting|value) (is invalid|has the wrong type)"
+    r"|\w+ call failed|time limit has passed|request is not supported here|checked invariant does not hold)\.\n"
 )
 _NOT_DONE = {"NotImplementedError", "NotImplemented"}
 _RANDOM_ALLOWED = {"Random", "SystemRandom"}
@@ -78,10 +85,23 @@ def check_kernel_calls(path: Path, text: str) -> Iterator[str]:
             yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.platform"
 
 
+def check_docstrings(path: Path, text: str) -> Iterator[str]:
+    if path.parts[0] != "zcluster":
+        return
+    for pattern, complaint in (
+        (_RUN_ON_SECTION, "a section runs on; put its heading on a line of its own, after an empty one"),
+        (_NO_CAUSE, "this only restates the exception; name the cause, or delete the line"),
+    ):
+        for found in pattern.finditer(text):
+            line = text.count("\n", 0, found.end() - 1) + 1
+            yield f"{path}:{line}: {complaint}"
+
+
 def check_file(path: Path) -> Iterator[str]:
     text = path.read_text(encoding="utf-8")
     yield from check_comments(path, text)
     yield from check_kernel_calls(path, text)
+    yield from check_docstrings(path, text)
     if not _SUSPECT.search(text):
         return  # parsing takes long
     tree = ast.parse(text, str(path))

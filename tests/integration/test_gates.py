@@ -63,6 +63,9 @@ def test_sizes_fail_on_a_long_function(tmp_path: Path) -> None:
     [
         ("print('x')\n", "print in library code"),
         ("breakpoint()\n", "breakpoint left in"),
+        ('"""Read it. Raises: OSError."""\n', "1: a section runs on"),
+        ('"""Read it.\n    Raises:\n        OSError: It is missing.\n"""\n', "2: a section runs on"),
+        ('"""Read it.\n\nRaises:\n    InvalidInput: The input is invalid.\n"""\n', "4: this only restates"),
         ("import random\nx = random.random()\n", "random.random uses global state"),
         ("x = 1  # TO" + "DO later\n", "finish it or file an issue"),
         ('"""Module.\n\nFIX' + 'ME: all of it.\n"""\n', "finish it or file an issue"),

@@ -28,7 +28,7 @@ RAY: Final = "Ray"
 SECONDS_MAX: Final = 1e9
 
 Encoder = Callable[[str, object], "OptionValue"]
-"""Takes an option's name and a user's value, and returns the value that travels. Raises: InvalidInput."""
+"""Takes an option's name and a user's value, and returns the value that travels, or raises InvalidInput."""
 
 
 class TaskOption(NamedTuple):
