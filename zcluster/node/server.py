@@ -187,13 +187,7 @@ class Server:
         self._meter = Meter()
         self._events = EventLog(spec.path)
         self._recorder = self._new_recorder()
-        self._snapshots = SnapshotPump(
-            self._begin_checkpoint,
-            self._checkpoint_written,
-            self.replica.digest_done,
-            monotonic,
-            lambda: writer.completed().bytes_written,
-        )
+        self._snapshots = self._new_snapshot_pump()
         self._maintain_at: Nanoseconds = 0  # not before; `_maintaining`: and there is something to do
         self._maintaining = False
         self._probe_at: Nanoseconds = 0
@@ -207,6 +201,15 @@ class Server:
         self._death_seen = False
         self._encode = msgspec.msgpack.Encoder().encode
         self._watchdog = StallWatchdog(partial(self._turn, may_sync=False), wakeup.set)
+
+    def _new_snapshot_pump(self) -> SnapshotPump:
+        return SnapshotPump(
+            self._begin_checkpoint,
+            self._checkpoint_written,
+            self.replica.digest_done,
+            monotonic,
+            lambda: self._writer.completed().bytes_written,
+        )
 
     def _new_recorder(self) -> EventRecorder:
         return EventRecorder(
