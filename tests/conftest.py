@@ -1,4 +1,4 @@
-"""For all tests."""
+"""Plugins, environment settings and hooks that apply to all tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The memory of other processes."""
+"""Measure the memory of other processes."""
 
 import sys
 from pathlib import Path

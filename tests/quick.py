@@ -49,7 +49,7 @@ CHOSEN = {
     "command-line.md": [
         "e2e/cli/test_commands.py::test_demo",
         "e2e/cli/test_dashboard.py::test_kill_from_the_page",
-        "e2e/cli/test_nothing_left.py::test_when_it_is_at_work[script-9]",
+        "e2e/cli/test_nothing_left.py::test_a_signal_to_a_running_owner_leaves_nothing[script-9]",
     ],
     "faults.md": ["e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
     "testing.md": ["e2e/testing/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],

@@ -1,4 +1,4 @@
-"""Addresses, and what is said of bad ones; no backend is needed for it."""
+"""Backend addresses are parsed, and invalid ones are refused with a reason. These tests need no backend."""
 
 from __future__ import annotations
 

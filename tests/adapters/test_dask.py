@@ -1,4 +1,4 @@
-"""What an operator does to a Dask cluster while a program uses it."""
+"""After a Dask cluster restarts, interrupted work runs again and the client stays usable."""
 
 from __future__ import annotations
 

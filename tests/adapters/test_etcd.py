@@ -1,4 +1,4 @@
-"""What etcd's client does when nodes fail, and what it says when etcd refuses."""
+"""The etcd client handles failing nodes, and explains the requests that etcd refuses."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def node(tmp_path: Path) -> Iterator[EtcdNodes]:
 
 
 def write_until_done(client: zcluster.Client, key: str, value: bytes) -> None:
-    """As a careful program does: an unknown outcome is looked at, not repeated blindly."""
+    """Write the key. After an unknown outcome, read it before trying again."""
     while True:
         try:
             client.kv.put(key, value, timeout=20)

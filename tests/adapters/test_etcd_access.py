@@ -1,4 +1,4 @@
-"""etcd as it is run where others can reach it: with users whose rights are limited, and with TLS."""
+"""The etcd client works with TLS, and with users whose rights are limited."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def log_in(nodes: EtcdNodes, login: str = "ada:p%40ss@") -> zcluster.Client:
 
 
 def end_tokens(nodes: EtcdNodes) -> None:
-    """As five idle minutes do."""
+    """Invalidate the authentication tokens, as five idle minutes would."""
     token = administer(nodes, "authenticate", name="root", password="p@ss")["token"]
     administer(nodes, "user/changepw", token, name="ada", password="p@ss")
 

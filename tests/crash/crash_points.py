@@ -1,4 +1,4 @@
-"""Every disk that a crash can leave behind: record a workload, then enumerate the states it could have ended in.
+"""Record a workload, then enumerate every disk state that a crash during it can leave behind.
 
     workload ──> RecordingDisk ──> trace of operations ──> crash_states ──> Image ──> RecordingDisk(image) ──> recovery
 
@@ -118,7 +118,7 @@ class _Platter:
         self._bytes: dict[int, bytes] = {}
         self._names: dict[Path, int] = dict.fromkeys(image.directories, DIRECTORY)
         self._image = image
-        """Of what is durable: most states differ from it in the bytes of a file or two only."""
+        """The durable state. Most crash states differ from it in only one or two files."""
         self.pending: list[Change] = []
         for inode, (path, data) in enumerate(sorted(image.files.items()), 1):  # as RecordingDisk counts
             self._bytes[inode] = data

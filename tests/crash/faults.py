@@ -1,4 +1,4 @@
-"""Single faults of a medium: what one may do to one file of a disk at rest.
+"""Media faults, each of which damages one file of an idle disk.
 
 flipped      one bit
 zeroed       a sector or a page of zeros
@@ -19,7 +19,7 @@ from tests.crash.crash_points import PAGE_BYTES, SECTOR_BYTES
 from tests.crash.recording_disk import Create, Image, RecordingDisk, Rename, Write
 
 Fault = tuple[str, Path, int, Image]
-"""(kind, file, offset, the disk with it)"""
+"""The fault's kind, file and offset, and the damaged disk."""
 
 
 def with_bytes(image: Image, path: Path, offset: int, data: bytes) -> Image:
@@ -102,7 +102,7 @@ def lost_writes(disk: RecordingDisk, path: Path) -> Iterator[Fault]:
 
 
 def inode_of(disk: RecordingDisk, path: Path) -> int:
-    """Of a file that was made in the recorded workload, whatever its name was then."""
+    """Return the inode of a file that the recorded workload created, even if it was renamed since."""
     for operation in reversed(disk.trace):
         if isinstance(operation, Create) and operation.path == path:
             return operation.inode

@@ -1,4 +1,4 @@
-"""The walk for stream segments: crashes while they are sealed, trimmed and transferred, and damage to one of them.
+"""Check stream segments after damage, and after crashes while they are sealed, trimmed or transferred.
 
 A workload runs on whole nodes (`stream_cluster`), one of which records what it does to its disk. The cluster is then
 started again with each disk that a crash could have left of that one.

@@ -1,4 +1,4 @@
-"""Whatever single fault a medium has, it is detected: never a silent truncation, never a false byte served.
+"""Every single media fault is detected: recovery never truncates silently or returns corrupt data.
 
 A store at rest gets one fault in one place (`faults`), for every place of every file, and is recovered by the code that
 nodes run. What may come of it:

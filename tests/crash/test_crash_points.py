@@ -24,7 +24,7 @@ from tests.unit.storage.lives import reopen
 from zcluster.errors import StorageError
 
 STATES_MAX = deep(150)
-"""Of one workload, in the tests marked slow; `bin/crash-walk` takes all."""
+"""The most crash states that a slow test checks for one workload. `bin/crash-walk` checks them all."""
 
 
 def assert_good(tally: Tally, at_least: int) -> None:

@@ -1,4 +1,4 @@
-"""The walk itself: the command runs, names what is wrong, and goes on after it."""
+"""`bin/crash-walk` runs, reports each violation, and continues after it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From one disk that a crash may have left behind, or one that a medium has damaged: what must hold of its recovery.
+"""Recover from one crashed or damaged disk, and check the result.
 
     crash       `walk`     every disk that `crash_states` makes of a recorded workload
     corruption  `inject`   a store at rest with one fault in one place (`faults`), for every place of every file

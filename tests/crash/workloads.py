@@ -1,4 +1,4 @@
-"""Lives of a store, each about one thing that a crash may interrupt."""
+"""Storage workloads, each of which exercises one operation that a crash may interrupt."""
 
 from __future__ import annotations
 

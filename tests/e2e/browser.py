@@ -1,4 +1,4 @@
-"""A real browser for pages: Debian's chromium, without a screen, by its own driver."""
+"""Drive Debian's Chromium in headless mode."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Page:
         self.driver = driver
 
     def look(self, width: int, height: int, scheme: str = "light") -> None:
-        """As on such a screen."""
+        """Emulate a screen with this size and colour scheme."""
         screen = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
         media = [{"name": "prefers-color-scheme", "value": scheme}]

@@ -1,4 +1,4 @@
-"""End-to-end tests: real processes in a private ZCLUSTER_HOME; whatever a test leaves behind is an error."""
+"""Each end-to-end test gets a private ZCLUSTER_HOME, and fails if it leaves a process running."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zcluster import config
 from zcluster.admin import lifecycle
 
 ENGINE: Final = os.environ.get("ZCLUSTER_TEST_ENGINE", "raft")
-"""Of clusters whose test names none: so all of these tests can be run with either."""
+"""The engine of the clusters whose test names none, so that these tests can run with either engine."""
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""A replica that may apply wrongly: `python diverging_node.py CLUSTER_DIRECTORY NODE [--create]`.
+"""A replica whose state can be made to diverge: `python diverging_node.py CLUSTER_DIRECTORY NODE [--create]`.
 
 While `<cluster>/run/<node>.diverge` exists, every value it stores loses its last byte.
 """

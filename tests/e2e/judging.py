@@ -1,4 +1,4 @@
-"""What end-to-end tests share: the judgement of a history, clients that reach one node only, waiting for a state."""
+"""Check a history for linearizability, connect a client to a single node, and wait for a cluster's state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def wait_answers(traffic: Traffic, total: int = ANSWERS_MIN, *, callers: Sequenc
 
 
 def answers(traffic: Traffic) -> int:
-    """So far."""
+    """Return the number of answers so far."""
     return sum(operation.status == "ok" for operation in traffic.operations())
 
 

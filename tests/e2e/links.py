@@ -1,4 +1,4 @@
-"""A proxy between the replicas of a real cluster: loses, delays, duplicates, reorders, and cuts one way.
+"""A proxy between real replicas that drops, delays, duplicates and reorders messages, or blocks one direction.
 
     replica n1  PUSH --> n1-n2.peer [PULL  proxy  PUSH] --> n2.peer  PULL  replica n2
 

@@ -1,4 +1,4 @@
-"""In which process the tasks of a worker run."""
+"""Find the process in which a worker runs its tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Callers that append to keys of their own without end, and know what must be there afterwards."""
+"""Background clients that keep appending to their own keys, and track the values that must result."""
 
 from __future__ import annotations
 

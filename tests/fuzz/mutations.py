@@ -1,4 +1,4 @@
-"""Hypothesis strategies for bytes that are nearly right, and how long to try."""
+"""Hypothesis strategies for slightly corrupted bytes, and the number of examples to try."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica that hears nonsense from clients and peers: it never raises, never hangs, and what it held stays.
+"""Malformed messages from clients and peers never make a replica raise, hang or lose its data.
 
 The whole of it: `Replica` around the real consensus core and the real state machine, with writes that are durable at
 once. A peer that commits an entry nobody can read is the only one that stops a node, by name.

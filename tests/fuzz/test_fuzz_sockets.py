@@ -1,4 +1,4 @@
-"""Nonsense at the sockets of router, replica and checkpoint receiver: dropped and counted, and service goes on."""
+"""The router, replica and checkpoint receiver drop and count malformed messages, and keep serving."""
 
 from __future__ import annotations
 

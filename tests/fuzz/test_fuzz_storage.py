@@ -1,4 +1,4 @@
-"""Whatever is on a disk: the readers of log, checkpoint, watermark and identity give the truth or a typed error.
+"""For any disk content, the readers of log, checkpoint, watermark and identity give correct data or a typed error.
 
 Two kinds of garbage. Random damage: no checksum accepts it. Nonsense with right checksums, as a bug of ours or a newer
 version might write: it is refused by name, and never costs more memory than the file is long.

@@ -1,5 +1,4 @@
-"""Whatever bytes arrive, a decoder gives a value or one of `wire.DecodeError`, and allocates by what is there, not by
-what a length prefix says."""
+"""For any bytes, a decoder returns a value or raises `wire.DecodeError`. No length prefix makes it overallocate."""
 
 from __future__ import annotations
 

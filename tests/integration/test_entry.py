@@ -1,4 +1,4 @@
-"""Whoever starts one of the cluster's processes by hand, wrongly, gets one line and no traceback."""
+"""A cluster process that is started with wrong arguments prints one line and no traceback."""
 
 from __future__ import annotations
 

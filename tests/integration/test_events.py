@@ -1,4 +1,4 @@
-"""The event file: lines of many writers, whatever is between them, and what people read."""
+"""The event file accepts concurrent writers, tolerates damaged lines, and is rendered as readable text."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def note(directory: Path, event: str, node: str, at_ns: int, **facts: object) ->
         file.write(encode(line))
 
 
-def test_who_led_last_and_when_it_ceased_to_serve_is_found_in_the_file(directory: Path) -> None:
+def test_the_file_gives_the_last_leader_and_when_it_stopped_serving(directory: Path) -> None:
     assert last_leader(directory) is None
     note(directory, "leader", "n1", 1_000_000)
     note(directory, "died", "n1", 2_000_000, process="n1.w1", reason="SIGKILL")
@@ -130,7 +130,7 @@ def test_who_led_last_and_when_it_ceased_to_serve_is_found_in_the_file(directory
     assert last_leader(directory) == ("n3", None)
 
 
-def test_what_happened_before_the_machine_was_started_measures_nothing(directory: Path) -> None:
+def test_a_leader_from_before_the_last_boot_is_ignored(directory: Path) -> None:
     line = new_event("leader", "n1", {})
     line["time_ms"] -= 60_000  # a minute ago by one clock, now by the other
     (directory / FILE).write_bytes(encode(line))

@@ -1,4 +1,4 @@
-"""The gates catch what they are there for: each check fails on a planted violation and passes on clean code."""
+"""Each static check fails on a planted violation and passes on clean code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The seeded bugs fit the code, and a sample of them is caught; `bin/mutants` runs them all."""
+"""Every mutant still applies to the source, and the tests catch a sample of them. `bin/mutants` runs them all."""
 
 from __future__ import annotations
 

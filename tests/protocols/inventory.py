@@ -1,4 +1,4 @@
-"""Which shapes belong to which protocol.
+"""Assign each message shape to its protocol.
 
 A new record in one of these packages counts as travelling until `LOCAL` says otherwise, so an omission fails a test.
 """

@@ -1,4 +1,4 @@
-"""The cluster under a script's commands: a witness, lives of replicas, delivery, the passing of time.
+"""The cluster that a script drives: it runs replicas, delivers messages, advances time and checks safety.
 
 A `Replica` is one life of a production core with its disk. It carries out what the core wants done, as the manual in
 `zcluster.consensus` says. Nothing happens by itself: every method of `Cluster` is one step that a command asks for, and

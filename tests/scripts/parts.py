@@ -1,4 +1,4 @@
-"""What a script's cluster is made of, below its replicas, and the words in which all of it is printed.
+"""The simulated components beneath a script's replicas, and the formatting of the script's output.
 
     Words     terms, entries, messages and states in the words of the engine's literature
     Disk      what survives a crash, and the writes on their way there; one kind for each engine
@@ -67,7 +67,7 @@ class Words:
     """
 
     names: ClassVar[dict[str, str]] = {}
-    """Of fields of messages, where another word is usual."""
+    """The printed names of those message fields for which another word is usual."""
     leads: ClassVar[str] = "leads term"
     leads_no_longer: ClassVar[str] = "leads no longer"
     applies: ClassVar[str] = "commits"

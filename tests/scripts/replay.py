@@ -1,4 +1,4 @@
-"""Stories of a cluster as data: commands in, what the replicas do out. The language: `tests/scripts/README.md`.
+"""Run a scripted consensus scenario and report what the replicas did. See `tests/scripts/README.md`.
 
     # Why the output below is right.          A block: commands, `----`, what they print, an empty line.
     campaign 1                                A script is right when replaying it gives the script again;

@@ -1,4 +1,4 @@
-"""A cluster of cores as a course's lab uses one: servers that are cut off and connected again, and a count of messages.
+"""A cluster of cores in the style of MIT 6.5840's labs: it disconnects and reconnects servers, and counts messages.
 
     one        propose at whoever leads, until so many servers have applied it
     disconnect the server neither hears nor is heard
@@ -71,7 +71,7 @@ class Lab(Network):
         return [i for i, node in self.nodes.items() if i not in self.disconnected and node.core is not None]
 
     def reachable_leader(self) -> int:
-        """Who leads in the highest term among the connected; 0: nobody."""
+        """Return the connected leader with the highest term, or 0 if there is none."""
         leaders = [(self.core(i).term, i) for i in self.reachable() if self.core(i).is_leader]
         return max(leaders)[1] if leaders else 0
 

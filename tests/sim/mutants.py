@@ -172,7 +172,7 @@ class ImpatientChange(Raft):
 
 
 class TwoAtOnce(Raft):
-    """Whoever goes takes another one along."""
+    """Removing one member also removes a second one."""
 
     def propose_config(self, change: ConfigChange, now: Nanoseconds) -> Index:
         voters = self.membership.current.voters
@@ -258,7 +258,7 @@ SEEDS_MAX: Final = 100
 
 
 def first_failure(mutant: type[Raft] | type[Paxos], groups: tuple[str, ...] = GROUPS) -> Outcome:
-    """Of the first seed that shows the mistake, under these groups of faults; the last outcome if none does."""
+    """Return the outcome of the first seed that exposes the mutant, or the last outcome if no seed does."""
     first = FIRST_SEED.get(mutant.__name__, 1)
     for seed in range(first, first + SEEDS_MAX):
         outcome = run_case(Case(seed=seed, core_class=mutant, groups=groups, later=False))

@@ -1,4 +1,4 @@
-"""Cached reads under the simulator: they are linearizable, copies answer many of them, and mistakes are found."""
+"""Simulated cached reads are linearizable and often served from the cache, and planted bugs are found."""
 
 from __future__ import annotations
 

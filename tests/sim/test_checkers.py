@@ -1,4 +1,4 @@
-"""Each checker fails when it should: fed with traces that no correct cluster can produce, and passes their twins."""
+"""Each checker rejects a trace that no correct cluster can produce, and accepts a similar valid trace."""
 
 from __future__ import annotations
 

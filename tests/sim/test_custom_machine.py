@@ -1,4 +1,4 @@
-"""A machine of one's own under the simulator: what docs/simulator.md shows, and what is judged."""
+"""The simulator runs and checks a user's state machine, as docs/simulator.md describes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members come and go under the simulator: what is checked, and that the checks find what is wrong."""
+"""Simulated membership changes are safe, and the checkers find the bugs that are planted in them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def change(index: int, term: int, *voters: int, learners: tuple[int, ...] = ()) 
 
 @pytest.fixture
 def checkers() -> Checkers:
-    """Of three voters."""
+    """The checkers for a cluster of three voters."""
     return Checkers(World(1), (1, 2, 3), KeyValueModel)
 
 
@@ -78,7 +78,7 @@ def test_change_before_commit_in_term(checkers: Checkers) -> None:
         checkers.configurations.check_fresh(1, {1})
 
 
-def test_what_is_cut_off_is_in_force_no_longer() -> None:
+def test_a_truncated_configuration_no_longer_applies() -> None:
     log = LogOfMembers(Configuration((1, 2, 3)))
     log.append(Configuration((1, 2), (), 5))
     log.append(Configuration((1,), (), 9))

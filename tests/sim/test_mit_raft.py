@@ -447,7 +447,7 @@ class SnapshotLab(Lab):
     ids=["basic", "disconnect", "disconnect-unreliable", "crash", "unreliable-crash"],
 )
 def test_snapshots(harm: str | None, unreliable: bool, seed: int) -> None:
-    """Who was away for longer than the leader's log reaches back gets its checkpoint, and then the rest."""
+    """A follower that needs entries which the leader has compacted gets a checkpoint first (Raft paper §7)."""
     lab = SnapshotLab(3, seed=seed, unreliable=unreliable)
     lab.one(b"first", 3)
     leader = lab.check_one_leader()

@@ -1,4 +1,4 @@
-"""Backups, restores and forced recoveries under the simulator: they hold, and what is wrong about them is found."""
+"""Simulated backups, restores and forced recoveries keep their guarantees, and planted bugs are found."""
 
 from __future__ import annotations
 

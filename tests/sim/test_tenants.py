@@ -1,4 +1,4 @@
-"""Transactions, revisions, leases and watches under the simulator: they hold, and what is wrong about them is found."""
+"""Simulated transactions, revisions, leases and watches keep their guarantees, and planted bugs are found."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Patch = pytest.MonkeyPatch
 @pytest.mark.parametrize("engine", [pytest.param(Raft, id="raft"), pytest.param(Paxos, id="paxos")])
 @pytest.mark.parametrize("first", [1, pytest.param(9, marks=pytest.mark.slow)])
 @pytest.mark.deep(keep=["1-raft", "1-paxos"])
-def test_what_the_store_has_learned_holds(engine: type[Raft] | type[Paxos], first: int) -> None:
+def test_transactions_leases_and_watches_hold_under_faults(engine: type[Raft] | type[Paxos], first: int) -> None:
     for seed in range(first, first + 8):
         outcome = run_case(Case(seed=seed, span=2_000 * MS, core_class=engine, later=True))
         assert not outcome.property, f"seed {seed}: {outcome.property}: {outcome.detail}"
@@ -65,7 +65,7 @@ def test_clients_ask_for_all_that_the_store_has_learned(calm: Run) -> None:
 
 
 @pytest.mark.shows(mistake="a lock's slow holder writes after its lease has expired")
-def test_who_writes_after_his_turn_is_refused(calm: Run) -> None:
+def test_a_write_by_a_former_lock_holder_is_refused(calm: Run) -> None:
     contenders = [one for one in calm.tenants if isinstance(one, Contender)]
     assert sum(one.turns for one in contenders) > 2 and sum(one.refused for one in contenders) > 0
 
@@ -139,7 +139,7 @@ def missed(patch: Patch) -> None:
 
 
 def silent_gap(patch: Patch) -> None:
-    """Who is behind the history is told what there is, as if nothing were missing."""
+    """A watcher that has fallen behind the history gets the remaining changes, with no notice of the gap."""
     add = Feed.add
 
     def keeps_few(self: Feed, record: Any) -> None:
@@ -155,7 +155,7 @@ def unguarded_put(patch: Patch) -> None:
 
 
 def impatient(patch: Patch) -> None:
-    """Whoever is in the queue of a lock has it."""
+    """Every waiter in a lock's queue believes that it holds the lock."""
 
     def wait(self: Queue, ticket: Ticket) -> Steps[int]:
         yield from ()

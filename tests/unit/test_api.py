@@ -1,4 +1,4 @@
-"""Which cluster is meant: by name, by path, by the environment."""
+"""A cluster is selected by name, by path or through the environment."""
 
 from __future__ import annotations
 

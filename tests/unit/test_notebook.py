@@ -1,4 +1,4 @@
-"""What a notebook shows: everybody's text as text, and a live form that ends with what it shows."""
+"""A notebook's display escapes users' text, and a live display stops when its subject ends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each known mistake that tests/PITFALLS.md lists is shown by a test or a script, which names it in its own place."""
+"""Each mistake in tests/PITFALLS.md is named by a test or a script that detects it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Every story under `tests/scripts` comes out as it is written; the language refuses what it does not know; and the
-witness, which looks at all replicas together, speaks up when it should.
+"""Every scenario in `tests/scripts` produces its recorded output.
+
+The script language also refuses unknown commands, and the witness reports violations across replicas.
 
 `ZCLUSTER_REGENERATE=1 pytest tests/unit/test_scripts.py` writes the outputs anew; commit what you understand.
 """

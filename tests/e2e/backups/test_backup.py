@@ -1,4 +1,4 @@
-"""Backups of clusters that serve, and clusters made from them."""
+"""A running cluster can be backed up, and a new cluster can be restored from the backup."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_a_node_that_is_down_or_paused_is_not_waited_for(tmp_path: Path) -> None
         assert not (tmp_path / "b").exists()
 
 
-def test_who_dies_while_it_is_asked_is_waited_for_no_longer() -> None:
+def test_the_wait_for_a_node_ends_when_the_node_dies() -> None:
     """Far behind, as if its checkpoint took long; and started again it does not know what it was asked."""
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         cluster.wait_healthy()

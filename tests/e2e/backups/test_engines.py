@@ -1,4 +1,4 @@
-"""From one engine to the other: by a backup, never by the same data."""
+"""A cluster changes its consensus engine through a backup. One engine never opens the other's data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A majority is lost for good: a new cluster from one node, and what becomes of the old ones."""
+"""After a majority is lost permanently, `recover` builds a new cluster from one surviving node."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_an_old_member_that_comes_back_is_refused(stopped: Cluster) -> None:
         assert len(client.kv.list("k")) == 50
 
 
-def test_the_survey_says_who_reaches_how_far_and_what_would_be_better(stopped: Cluster) -> None:
+def test_the_survey_shows_each_nodes_progress_and_the_better_remedy(stopped: Cluster) -> None:
     found = recover.survey(stopped)
     assert {name: finding.state for name, finding in found.items()} == dict.fromkeys(("n1", "n2", "n3"), "sound")
     assert found["n1"].index > found["n3"].index

@@ -1,4 +1,4 @@
-"""backup, restore, transfer and verify as a user calls them."""
+"""The commands `backup`, `restore`, `transfer` and `verify` work on a real cluster."""
 
 from __future__ import annotations
 

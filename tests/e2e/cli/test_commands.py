@@ -1,4 +1,4 @@
-"""The command line as a user has it: real processes, a real cluster, from any directory."""
+"""The commands work on a real cluster, from any working directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dashboard beside a real cluster: it shows it, acts on it, and ends with Ctrl-C."""
+"""The dashboard shows and controls a real cluster, and exits on Ctrl-C."""
 
 from __future__ import annotations
 

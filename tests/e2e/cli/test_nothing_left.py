@@ -1,4 +1,4 @@
-"""However what was started in the foreground ends, and whenever: no process, no socket and no file is left."""
+"""A foreground cluster leaves no process, socket or file behind, however and whenever it ends."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def wait_until_no_process_is_left(place: Path) -> None:
 
 
 def assert_swept_by_the_next(place: Path) -> None:
-    """Of who died before there was a process to clean up, files may be left, until there is another private cluster."""
+    """An owner that dies before any cleanup process exists may leave files. The next private cluster removes them."""
     wait_until_no_process_is_left(place)
     for found in (place / "tmp").glob("zcluster-*"):
         for path in [found, found / "run" / "owner"]:
@@ -122,7 +122,7 @@ def start(program: str) -> subprocess.Popen[bytes]:
     ("program", "number"), [*(("script", number) for number in SIGNALS), ("executor", signal.SIGINT)]
 )
 @pytest.mark.deep(keep=["script-9", "script-2", "executor-2"])
-def test_when_it_is_at_work(program: str, number: signal.Signals, place: Path) -> None:
+def test_a_signal_to_a_running_owner_leaves_nothing(program: str, number: signal.Signals, place: Path) -> None:
     with start(program) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
@@ -149,7 +149,7 @@ def test_at_any_moment(program: str, number: signal.Signals, place: Path) -> Non
 
 @pytest.mark.parametrize("program", ["script", "demo"])
 @pytest.mark.deep(keep=["script"])
-def test_when_the_terminal_is_closed(program: str, place: Path) -> None:
+def test_closing_the_terminal_leaves_nothing(program: str, place: Path) -> None:
     pid, terminal = pty.fork()
     if pid == 0:
         os.execv(sys.executable, [sys.executable, "-P", *PROGRAMS[program]])

@@ -1,4 +1,4 @@
-"""Looking into a real cluster: its tasks, a node that leads, the same node killed, and rates."""
+"""The monitoring commands show a real cluster's tasks and rates, and a leader before and after it is killed."""
 
 from __future__ import annotations
 

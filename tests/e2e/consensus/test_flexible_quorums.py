@@ -1,4 +1,7 @@
-"""Paxos with an accept quorum that is no majority: what goes on without whom, with real processes."""
+"""A real Paxos cluster with a non-majority accept quorum serves as long as the quorums that it needs are alive.
+
+Source: Howard, Malkhi and Spiegelman, "Flexible Paxos" (2016).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from zcluster.chaos.traffic import Traffic
 
 pytestmark = pytest.mark.slow
 UNANSWERED = (zcluster.NoQuorum, zcluster.Unknown)
-"""Of a write: Unknown if it was sent to somebody who had just died, or who could not answer any more."""
+"""The errors of an unanswered write. It is `Unknown` if the receiving node had just died or could no longer reply."""
 
 
 def flexible(nodes: int = 5, accept_quorum: int = 2, **settings: Any) -> zcluster.LocalCluster:

@@ -1,4 +1,4 @@
-"""Moving leadership on purpose, and a leader that users prefer."""
+"""Leadership moves to another node on request, and to the preferred leader automatically."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_transfer_moves_leadership_without_losing_or_repeating_a_write() -> None
         assert "handing leadership over" not in (cluster.directory / "logs" / "n1.log").read_text()
 
 
-def test_what_cannot_lead_is_refused_and_says_why() -> None:
+def test_an_ineligible_leader_is_refused_with_the_reason() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         with pytest.raises(zcluster.InvalidInput, match="no node 'n9'"):
             cluster.transfer("n9")

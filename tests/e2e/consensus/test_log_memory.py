@@ -1,4 +1,4 @@
-"""A replica's memory follows its state, not its log: as leader, as follower, while it catches up, and at a restart."""
+"""A replica's memory grows with its state and not with its log, in every role and during a restart."""
 
 from __future__ import annotations
 

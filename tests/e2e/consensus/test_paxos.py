@@ -1,5 +1,4 @@
-"""Real clusters with Multi-Paxos: proposers and whole clusters are killed, members come and go, and clients see one
-order."""
+"""A real Multi-Paxos cluster stays linearizable through kills and membership changes."""
 
 from __future__ import annotations
 
@@ -18,7 +17,7 @@ def square(number: int) -> int:
 
 
 @pytest.mark.slow
-def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
+def test_history_is_linearizable_whichever_node_dies(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     with zcluster.LocalCluster(engine="paxos", workers=1, data_dir=directory, checkpoint_bytes=50_000) as cluster:
         with Traffic(cluster.connect, seed=SEED, consistency=STRONG, prefix="first-", pace_s=PACE_S) as traffic:

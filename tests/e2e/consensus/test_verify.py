@@ -1,4 +1,4 @@
-"""Replicas that differ are found: on request, and by themselves."""
+"""Diverged replicas are detected, both on request and automatically."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_states_are_compared_in_the_background_without_being_asked(cluster: zclu
     assert found["equal"]
 
 
-def test_who_is_not_there_is_not_compared(cluster: zcluster.LocalCluster) -> None:
+def test_a_dead_node_is_reported_as_not_compared(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
         client.kv.put("k", b"v")
     name = next(n for n in cluster.nodes if n != cluster.wait_leader().name)

@@ -1,4 +1,7 @@
-"""Turns among real processes while leaders die, holders hang and the network is cut: never two at once, never none."""
+"""A lock never has two holders at once, and it passes to a waiter when its holder fails (docs/coordination.md).
+
+The tests use real processes, and they kill leaders, suspend holders and partition the network.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ def go_on(process: subprocess.Popen[str]) -> None:
     process.stdin.flush()
 
 
-def test_one_at_a_time_while_leaders_die() -> None:
+def test_lock_has_one_holder_at_a_time_while_leaders_die() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
         with client.kv.watch("number") as changes, ThreadPoolExecutor() as threads:
 
@@ -122,7 +125,7 @@ def test_holder_that_hangs_loses_its_turn_and_can_do_no_harm() -> None:
         lock.release()
 
 
-def test_turns_go_on_across_a_partition() -> None:
+def test_lock_keeps_changing_hands_during_a_partition() -> None:
     with (
         zcluster.LocalCluster(nodes=3, workers=0) as cluster,
         cluster.connect() as client,

@@ -1,4 +1,4 @@
-"""`zcluster lock` beside flock(1): the command starts unchanged, and its descendants never outlive the lock."""
+"""`zcluster lock` starts its command unchanged, like flock(1), and the command's descendants never outlive the lock."""
 
 from __future__ import annotations
 

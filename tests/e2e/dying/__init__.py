@@ -1,4 +1,4 @@
-"""Processes that die in front of the n-th of their steps on files; see `sitecustomize.py`."""
+"""Kill a process just before its n-th file operation; see `sitecustomize.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""On the PYTHONPATH of a test's processes: each tells its steps on files, and dies (SIGKILL) in front of the n-th.
+"""With this on its PYTHONPATH, a process logs its file operations and gets SIGKILL just before the n-th.
 
 $ZCLUSTER_TEST_DYING is a directory. Once a file named after the process is there ("command", "supervisor", or a node:
 "n2"), what that process does to the file system is written to `<process>.steps`, a line a step. The file holds n; with

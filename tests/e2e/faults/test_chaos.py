@@ -1,4 +1,4 @@
-"""`zcluster chaos` on real clusters: it passes where it should, it can fail, and it leaves nothing behind."""
+"""`zcluster chaos` passes on a correct cluster, is able to fail, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def test_a_run_whose_cluster_is_taken_down_ends_at_once_and_says_so(named: Clust
     assert cluster.status()["state"] == "healthy", "nothing is left of the fault"
 
 
-def test_what_is_not_as_it_should_be_is_told_even_if_the_run_fails(named: Cluster) -> None:
+def test_warnings_are_reported_even_if_the_run_fails(named: Cluster) -> None:
     class Failing(Chaos):
         def _do_all(self, traffic: Traffic) -> None:
             raise Timeout("out of patience")

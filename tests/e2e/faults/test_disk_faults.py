@@ -24,7 +24,7 @@ from zcluster.system import control
 pytestmark = [pytest.mark.slow, both_engines]
 
 TIMEOUT_S = 3.0
-"""Of elections. A disk that is stuck for half of it costs a leader its leadership; a busy machine's are for less."""
+"""The election timeout. A leader hands over if its disk stalls for half of it; a busy machine's stalls are shorter."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Real clusters under stopped processes, failing disks and restarts: what clients saw has an order.
+"""Clients' histories stay linearizable while processes are suspended, disks fail and nodes restart.
 
 Killed processes: `test_survival.py`. Networks: `test_links.py`.
 """

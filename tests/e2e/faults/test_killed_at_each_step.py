@@ -1,5 +1,7 @@
-"""Commands, the supervisor and a new node killed in front of each of their steps on files: what comes next finishes
-what was begun or undoes it, and in the end nothing is left."""
+"""An interrupted operation is later finished or undone, and leaves no stray files.
+
+The tests kill commands, the supervisor and a new node just before each of their file operations.
+"""
 
 from __future__ import annotations
 

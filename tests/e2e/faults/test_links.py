@@ -1,4 +1,4 @@
-"""Real replicas with a bad network between them: every history is linearizable, and after healing all goes on."""
+"""Histories stay linearizable over faulty links between real replicas, and service resumes when the links heal."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_messages_that_take_longer_than_an_election(net: Net) -> None:
 @pytest.mark.parametrize("direction", ["out", "in", "both"])
 @pytest.mark.deep(keep=["in"])
 def test_a_leader_that_is_cut_off_one_way_or_both_is_replaced(net: Net, direction: str) -> None:
-    """Who does not hear it, elects another; whom it does not hear, cannot make it believe that it still leads."""
+    """Followers that cannot hear the leader elect another, and a leader that cannot hear them steps down."""
     cut = {"out": net.links.cut_out, "in": net.links.cut_in, "both": net.links.isolate}[direction]
     for _ in range(2):
         leader = net.cluster.wait_leader().name
@@ -152,7 +152,7 @@ def stays_while_cut(net: Net, shape: str) -> bool:
 
 @pytest.mark.deep
 def test_links_that_come_and_go_and_processes_too(net: Net) -> None:
-    """Whoever leads, or anybody, is cut off for a moment, again and again; now and then somebody is killed as well."""
+    """The leader or a random node is cut off briefly and repeatedly. Sometimes a node is also killed."""
     choose = net.links.draw
     for turn in range(12):
         leader = net.cluster.leader

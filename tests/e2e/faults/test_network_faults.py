@@ -1,4 +1,4 @@
-"""The network among real replicas cut, slow and flaky: service goes on where it may, and nobody reads what is stale."""
+"""On a partitioned, slow or lossy network, a connected majority keeps serving and no client reads stale data."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ELECTION_TIMEOUT_S = 2.0
 SETTINGS: dict[str, Any] = {"workers": 0, "election_timeout_ms": int(ELECTION_TIMEOUT_S * 1000)}
 """Where terms are counted: a busy machine costs none with them."""
 LARGE_VALUES = 20
-"""Of a megabyte: more than the log in memory keeps for those who are behind."""
+"""This many values of one megabyte exceed what the in-memory log keeps for lagging replicas."""
 
 
 def until(condition: Callable[[], object], what: str) -> None:
@@ -53,7 +53,7 @@ def statuses(cluster: zcluster.LocalCluster) -> dict[str, dict[str, Any]]:
 
 
 def term(cluster: zcluster.LocalCluster) -> int:
-    """Of a ballot its number."""
+    """Return the current term, or with Paxos the ballot's number."""
     return election_number(cluster, max(status["term"] for status in statuses(cluster).values()))
 
 
@@ -170,7 +170,7 @@ def test_a_bridge_costs_at_most_two_terms(leads: str) -> None:
 
 
 def keep_writing(traffic: Traffic, seconds: float) -> None:
-    """So long, service is watched; it must be there in the end."""
+    """Let the traffic run for this long. The cluster must be serving at the end."""
     threading.Event().wait(seconds)
     traffic.check()
     assert traffic.wait_writes(5, WATCHDOG_S)
@@ -192,7 +192,7 @@ def test_a_slow_and_flaky_network_is_only_slow() -> None:
         cluster.wait_healthy()
 
 
-def test_it_heals_by_itself_though_everybody_who_knew_is_dead() -> None:
+def test_a_timed_partition_heals_although_the_supervisor_is_dead() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         cluster.isolate("leader", seconds=6)  # it must not be over before we look
         supervisor = cluster.control.supervisor()

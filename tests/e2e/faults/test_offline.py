@@ -1,4 +1,4 @@
-"""Nodes that stop and come back: what they were doing goes on, and nothing grows without bounds meanwhile."""
+"""A stopped node resumes its work when it returns, and nothing grows without bound while it is away."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_stop_lets_the_running_task_end_and_moves_what_was_not_started(tmp_pat
 def test_a_task_that_takes_too_long_for_a_stop_runs_again_elsewhere_and_is_not_charged(
     hears: bool, tmp_path: Path
 ) -> None:
-    """Nor is one that keeps its worker from hearing of the stop, so that it has to be killed."""
+    """This also holds for a task that blocks its worker from handling the stop, so that the worker is killed."""
     begun = tmp_path / "begun"
     os.mkfifo(begun)
     seen = tmp_path / "seen"

@@ -1,4 +1,4 @@
-"""Every acknowledged write survives, is applied once, and is seen by whoever asks afterwards."""
+"""Every acknowledged write survives kills, is applied once, and is visible to all later reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs whose threads are greenlets."""
+"""The client works in programs that gevent has patched."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dashboard's page in a real browser, beside real processes: what a person sees and does there."""
+"""The dashboard's page shows and controls a real cluster in a real browser."""
 
 from __future__ import annotations
 

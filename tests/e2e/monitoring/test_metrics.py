@@ -1,4 +1,4 @@
-"""Metrics of a real cluster: what clients did is counted once, by whoever served it, and through a leader's death."""
+"""The metrics count each client operation once, on the node that served it, even when a leader dies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Other users and other containers beside a cluster. The users are numbers without accounts."""
+"""Other users and containers can use a cluster once they are admitted. The tests' user ids have no accounts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cached reads on real clusters: they send no message, and no fate of the table's file makes one stale."""
+"""Cached reads send no message, and never return stale data whatever happens to the change table's file."""
 
 from __future__ import annotations
 

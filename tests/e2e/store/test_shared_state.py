@@ -1,4 +1,4 @@
-"""Leases and watches of real programs, while leaders and holders die."""
+"""Leases and watches keep their guarantees while leaders and lease holders are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real replicas: watches that end, previous values, the quota's warning, and a replica without memory."""
+"""Real replicas end watches, report previous values, warn about the quota, and handle running out of memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Streams on real nodes: the clients, and the promises while leaders change."""
+"""Streams on real nodes keep their guarantees while leaders change (docs/streams.md)."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ def names(cluster: Cluster) -> list[str]:
 
 
 def assert_settled(cluster: Cluster, count: int) -> None:
-    """As many nodes as there are to be, all of them voters, and nothing left of others."""
+    """Assert that the cluster has `count` nodes, that all are voters, and that removed nodes left nothing behind."""
     status = cluster.wait_healthy(90)
     assert status["voters"] == names(cluster) == [f"n{i + 1}" for i in range(count)]
     assert status["change"] is None

@@ -1,4 +1,4 @@
-"""What somebody has damaged, removed or moved under a running cluster: it heals, or ends cleanly, and is never lost."""
+"""A running cluster whose files are damaged, removed or moved either repairs them or stops cleanly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What happened to real processes can be read afterwards, with how long nobody served."""
+"""The event log records what happened to each process, and how long the cluster was unavailable."""
 
 from __future__ import annotations
 

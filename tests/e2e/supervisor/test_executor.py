@@ -1,4 +1,4 @@
-"""`Executor` in the place of one from concurrent.futures, with the real programs."""
+"""`Executor` can replace an executor of concurrent.futures. These tests use no stand-in processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A cluster is its directory: copied, renamed, linked; its sockets removed, its interpreter gone."""
+"""A cluster is identified by its directory.
+
+The tests copy, rename and link the directory, and remove the cluster's sockets and its interpreter.
+"""
 
 from __future__ import annotations
 

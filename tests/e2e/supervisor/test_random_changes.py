@@ -1,5 +1,4 @@
-"""Changes of the members in a row, each disturbed at a random moment, while clients write and read: each is finished
-or undone, and there is an order of all that the clients saw.
+"""A membership change that is disturbed at a random moment is finished or undone, and histories stay linearizable.
 
 Drawn from ZCLUSTER_TEST_SEED. What happened is told on standard error,
 with the seconds that each change took.
@@ -111,7 +110,7 @@ class Change:
         asked.result()
 
     def _kill_the_asker(self) -> None:
-        """As soon as what it asks for has begun, and `after_s` later."""
+        """Kill the process that requested the change, `after_s` after the change has begun."""
         arguments = ["scale", str(self.target)] if self.wiped is None else ["start", self.wiped, "--wipe"]
         command = [sys.executable, "-m", "zcluster", "-c", str(self.cluster.directory), "--yes", *arguments]
         asker = subprocess.Popen(command, stderr=subprocess.DEVNULL, stdin=subprocess.DEVNULL)

@@ -1,4 +1,4 @@
-"""The launcher with the real programs: replicas, router and workers."""
+"""The launcher starts and stops real replicas, routers and workers. These tests use no stand-in processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes come and go, under load and kills: no acknowledged write is lost, and nothing stays half done."""
+"""Adding and removing nodes under load and kills loses no acknowledged write and leaves no change half done."""
 
 from __future__ import annotations
 
@@ -208,7 +208,7 @@ def test_pending_change_conflicts(cluster: zcluster.LocalCluster, asker: str) ->
 
 @pytest.mark.slow
 def test_change_during_creation(private_home: Path) -> None:
-    """Who asks may know that all nodes answer before the supervisor does."""
+    """The caller may learn that all nodes answer before the supervisor does."""
     spec = create("default", make_settings(nodes=1, workers=0))
     Control(spec.path).start()
     cluster = Cluster(spec.path)

@@ -1,4 +1,4 @@
-"""Nodes come and go while others are frozen, down or cut off, in long chains, and with tasks that do not end."""
+"""Nodes can be added and removed repeatedly, while other nodes are suspended, down or cut off, or tasks never end."""
 
 from __future__ import annotations
 

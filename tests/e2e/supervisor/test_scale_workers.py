@@ -1,4 +1,4 @@
-"""Workers come and go on a running cluster: no task is lost or run twice, and the count outlives every process."""
+"""Changing the number of workers loses no task and runs none twice, and the new number survives restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Promises about a running cluster: faults, restarts, adoption. Real processes with stand-ins for their programs."""
+"""The supervisor handles faults, and restarts and adopts processes. The processes run stand-in programs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a second `up` brings back, and how it is told."""
+"""A second `up` restarts the missing processes and reports them."""
 
 from __future__ import annotations
 

@@ -230,7 +230,7 @@ def test_every_keyword_is_the_functions(cluster: LocalCluster) -> None:
         assert executor.submit(returned, 0, **given).result(TIMEOUT_S) == ((0,), given)
 
 
-def test_what_cannot_be_submitted_is_said_by_its_future(cluster: LocalCluster) -> None:
+def test_a_failed_submit_is_reported_by_its_future(cluster: LocalCluster) -> None:
     with Executor(cluster.directory) as executor:
         calls = [(abs, -1), (id, threading.Lock()), (None, 1), (abs, -2)]
         futures = [executor.submit(function, value) for function, value in calls]  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""A view from `Executor.options` belongs to its executor, and is not a second one."""
+"""A view from `Executor.options` shares the state of its executor."""
 
 import time
 

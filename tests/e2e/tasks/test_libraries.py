@@ -1,4 +1,4 @@
-"""Libraries that can use other people's workers, with ours; each is tested where it is installed."""
+"""Libraries that accept an external executor work with zcluster. Each is tested if it is installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The processes that run tasks: forks of the program, their identity, their logs and their ends."""
+"""Runners, the processes that execute tasks, are forked, identified, logged and stopped correctly."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Programs whose tasks are of every kind, while whatever runs them is killed, stopped and restarted: each task ends as
-it should, and nothing is left behind."""
+"""Every kind of task ends correctly and leaves nothing behind while processes are killed, suspended and restarted."""
 
 from __future__ import annotations
 

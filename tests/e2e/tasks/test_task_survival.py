@@ -1,4 +1,4 @@
-"""Tasks under fire: workers and the router are killed at random, and every result still comes, each right."""
+"""Every task returns the right result while workers and the router are killed at random."""
 
 from __future__ import annotations
 

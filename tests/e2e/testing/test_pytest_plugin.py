@@ -1,4 +1,4 @@
-"""The pytest plugin, as people meet it: pytest in a process of its own, and the programs of docs/testing.md."""
+"""The pytest plugin works in a separate pytest process, and the programs of docs/testing.md run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Upgrades: nodes of old and of new code side by side, and what either has stored.
+"""Nodes of old and new versions work side by side, and new code opens the data that old code has stored.
 
 `tests/data/version-N.tar.gz`: a stopped node with the data of cluster version N, some of them after its checkpoint.
 In version 6, limits change in the checkpoint and in the log, which also has writes that they refused. Version 7

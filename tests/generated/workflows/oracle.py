@@ -1,4 +1,4 @@
-"""What a workflow's life must look like from outside. This module knows nothing of how zcluster replays."""
+"""Check the observable behaviour of a workflow. This module knows nothing of how zcluster replays."""
 
 from __future__ import annotations
 

@@ -143,7 +143,7 @@ def test_other_calls_run_between_the_items_and_find_a_dropped_generator_closed(p
     assert plain.run((tmp_path / "closed").exists).result()
 
 
-def test_what_the_method_returns_decides(plain, looping) -> None:
+def test_the_returned_value_decides_whether_a_call_streams(plain, looping) -> None:
     assert list(plain.decorated()) == plain.listed().result() == [1]
     assert list(looping.words("a b")) == ["a", "b"]
     with pytest.raises(zcluster.WrongType, match="type list, not a generator"):

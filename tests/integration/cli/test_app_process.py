@@ -1,4 +1,4 @@
-"""Commands whose output loses its reader."""
+"""A command ends when the reader of its output goes away."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The set-up of a checkout: once, again when something changed, never half; and what `bin/zcluster` passes on.
+"""A checkout is set up once, and again after a change or an interruption. `bin/zcluster` forwards its arguments.
 
 Nothing is downloaded: pip, uv and venv are replaced, in the tests of bin/zcluster the whole set-up.
 """
@@ -72,7 +72,7 @@ class Setup:
             raise self.fails
 
     def __call__(self, *arguments: str) -> tuple[int, list[str]]:
-        """(exit code, steps taken)."""
+        """Run the set-up, and return its exit code and the steps that it took."""
         self.steps = []
         return self.module.main(list(arguments)), self.steps
 

@@ -1,4 +1,4 @@
-"""Where the other replicas are, and orders for faults of the network that end with the process they are about."""
+"""A replica finds its peers, and an injected network fault ends with the process that it targets."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def ended() -> list[tuple[str, int]]:
 
 @pytest.fixture
 def network(ended: list[tuple[str, int]]) -> Iterator[InjectedFaults[str]]:
-    """Of replica 11, which is n1."""
+    """The network of replica 11, which is node n1."""
     me = Envelope(1, "c-1", 11, 1, 0, 1, 1)
     made: InjectedFaults[str] = InjectedFaults(
         me, lambda peer, body: None, NAMES.get, lambda code, why, left: ended.append((code, left))

@@ -1,4 +1,4 @@
-"""Both modes keep the same contracts, and processes of different modes work together."""
+"""Linux mode and portable mode keep the same contracts, and processes in different modes work together."""
 
 import errno
 import inspect

@@ -1,4 +1,4 @@
-"""Pythons without pidfds, memfds and `setsid` in `posix_spawn`, such as conda's, do what the others do."""
+"""zcluster works on Python builds that lack pidfds, memfds and `setsid` in `posix_spawn`, such as conda's."""
 
 import os
 import select

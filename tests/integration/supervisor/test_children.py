@@ -1,4 +1,4 @@
-"""What follows a child's death, for the slot it leaves."""
+"""When a child process dies, the supervisor decides whether and when to replace it."""
 
 from __future__ import annotations
 

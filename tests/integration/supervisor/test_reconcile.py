@@ -1,4 +1,4 @@
-"""The supervisor's part in a change of the nodes, with a leader that agrees to everything unless told otherwise."""
+"""The supervisor carries out membership changes. A fake leader accepts every request unless a test says otherwise."""
 
 from __future__ import annotations
 

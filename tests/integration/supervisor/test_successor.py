@@ -1,4 +1,4 @@
-"""A new supervisor next to a live predecessor."""
+"""The start of a new supervisor while the previous one is still alive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Telling a process of another installation, whose children would not run our code."""
+"""A process of another installation is recognized, because its children would run different code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Identity, signals, descriptors, logs: what the launcher promises about single processes."""
+"""The launcher identifies and signals single processes, and sets up their descriptors and logs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Processes that tests share, and where their sockets lie."""
+"""A router and workers that tests share, and a directory for their sockets."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ class Block:
 
 
 def change(block: Block) -> tuple[bytes, Block]:
-    """(how it began, the same with another beginning)."""
+    """Overwrite the block's first bytes. Return their old value and the block."""
     before = bytes(block.data[:3])
     block.data[:3] = b"abc"
     return before, block

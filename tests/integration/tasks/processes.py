@@ -1,4 +1,4 @@
-"""A task system in miniature: real router and worker processes, restarted when they die, and nothing left behind."""
+"""Run a real router and real workers, restart them when they die, and clean up afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What travels between a pool's link, the router and a worker, with a worker made by hand."""
+"""The messages between a pool, the router and a worker follow the protocol. The test plays the worker."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_definitions_and_contexts_travel_once_for_all_clients_and_go_with_the_la
     worker.receive_until(lambda: not worker.known)
 
 
-def test_what_was_used_the_longest_ago_is_forgotten_but_never_what_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_used_definitions_are_evicted_unless_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SentDefinitions, "KEYS_MAX", 20)
     known, gone = SentDefinitions(), []
     unfinished = [HandCall(make_ready(b"first", DATA))]
@@ -182,7 +182,7 @@ def test_many_cancels_one_after_the_other_need_few_messages(link: Link, worker: 
     assert len(sent) < 1_000
 
 
-def test_what_was_asked_back_too_early_is_run_all_the_same(link: Link, worker: HandWorker) -> None:
+def test_cancelling_some_queued_calls_lets_the_others_run(link: Link, worker: HandWorker) -> None:
     calls = [HandCall() for _ in range(100)]
     put(link, *calls)
     worker.receive_until(lambda: len(worker.tasks) == 1)

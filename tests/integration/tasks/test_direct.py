@@ -1,4 +1,4 @@
-"""The short cut from worker to client: it is quick where it works, and missed by nobody where it does not."""
+"""A worker sends results directly to the client where it can. Otherwise they still arrive through the router."""
 
 from __future__ import annotations
 

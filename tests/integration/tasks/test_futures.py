@@ -1,4 +1,4 @@
-"""Futures of tasks with what the standard library does with futures: `wait`, `as_completed`, callbacks, asyncio."""
+"""Task futures work with the standard library's `wait`, `as_completed`, callbacks and asyncio."""
 
 from __future__ import annotations
 

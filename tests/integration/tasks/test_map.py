@@ -1,4 +1,4 @@
-"""`map`, for threads and coroutines: order, failures, time, and how far it reads ahead."""
+"""The blocking and async `map` keep order, report failures, honour timeouts and limit their read-ahead."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_an_async_map_times_out_and_takes_back_what_nobody_wants(tasks: AsyncTas
     run(main())
 
 
-def test_what_cannot_be_mapped_is_said_at_once(tasks: AsyncTasks) -> None:
+def test_an_invalid_map_raises_immediately(tasks: AsyncTasks) -> None:
     with pytest.raises(InvalidInput, match="at least one iterable"):
         tasks.map(square)
     with pytest.raises(InvalidInput, match="chunksize"):

@@ -1,4 +1,4 @@
-"""Where no router comes, nobody waits for ever; where one is only late, nothing is refused."""
+"""A call fails if no router ever starts, and succeeds if the router only starts late."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_submit_says_after_a_while_that_there_is_no_router(absent: Processes, mo
     pool.close()
 
 
-def test_so_does_a_coroutine(absent: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_async_submit_times_out_without_a_router(absent: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "ROUTER_S", 0.2)
 
     async def main() -> None:
@@ -49,7 +49,7 @@ def test_so_does_a_coroutine(absent: Processes, monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_one_that_comes_late_gets_what_was_submitted(absent: Processes) -> None:
+def test_a_late_router_gets_the_submitted_tasks(absent: Processes) -> None:
     pool = TaskPool(absent.spec)
     results: list[int] = []
     waiting = threading.Thread(target=lambda: results.append(pool.submit(pow, 2, 3).result(20)))

@@ -1,4 +1,4 @@
-"""What may be asked for tasks: a limit, another run, an end, a place in the queue, and where their output goes."""
+"""Tasks honour their options for timeouts, retries, priority and output, and can be cancelled while they run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients, a router and workers as real processes."""
+"""Tasks run correctly when the client, the router and the workers are separate processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tasks see of their program: each test is a script of its own, whose functions run in another process.
+"""A task sees the state of the program that submitted it. Each test is a script with a separate runner process.
 
 `run(function, *args)` submits a call and waits; `runner.submit` and `runner.call` do it in two steps.
 """

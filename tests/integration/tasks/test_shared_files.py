@@ -1,4 +1,4 @@
-"""Large arguments and results in files: what arrives, and that nothing stays."""
+"""Large arguments and results arrive intact through shared files, and the files are removed afterwards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Peers of protocol 4 and of this protocol, as they meet in an upgrade: a prompt refusal with the remedy, and no loop.
+"""A peer of task protocol 4 is refused promptly, with the remedy, and causes no retry loop.
 
 The messages of protocol 4 are spelled out as that release sends them.
 """

@@ -1,4 +1,4 @@
-"""One worker, asked by a router that speaks message by message: its runners, what ends them, and how it leaves."""
+"""A worker starts and stops its runners, and shuts down cleanly. The test plays the router."""
 
 from __future__ import annotations
 

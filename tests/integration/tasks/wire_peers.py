@@ -1,4 +1,4 @@
-"""Calls and a worker made by hand, for tests of what travels between pools, router and workers."""
+"""Build raw calls and play a worker, for tests of the messages between pools, the router and workers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROGRAM = p.Definition(b"program", b"where it lies")
 
 
 def make_ready(function: bytes = b"f", *needs: p.Definition, blob: bytes = b"code", **options: Any) -> Any:
-    """As `Program.prepare` gives it."""
+    """Build a prepared function like the one that `Program.prepare` returns."""
     key = b"context " + repr((needs, options)).encode()
     wire = p.Context(key, PROGRAM.key, tuple(need.key for need in needs), b"", p.Options(**options))
     return SimpleNamespace(

@@ -1,4 +1,4 @@
-"""The plugin costs a project nothing that does not use it."""
+"""The pytest plugin adds no cost to a project that does not use it."""
 
 from __future__ import annotations
 

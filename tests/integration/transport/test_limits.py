@@ -1,4 +1,4 @@
-"""At the limits of open files and threads: servers refuse in time, programs get an error and live."""
+"""At the limits of open files and threads, servers refuse new work early and programs get an error without crashing."""
 
 from __future__ import annotations
 

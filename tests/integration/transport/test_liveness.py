@@ -1,4 +1,4 @@
-"""Who is dead, and who only seems to be."""
+"""The liveness check distinguishes a dead process from one that only appears dead."""
 
 from __future__ import annotations
 

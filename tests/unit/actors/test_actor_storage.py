@@ -1,4 +1,4 @@
-"""The router's files of actors: what is stored before a worker hears of it, and what is removed."""
+"""The router stores an actor's files before it tells a worker, and removes the files that are no longer needed."""
 
 from __future__ import annotations
 

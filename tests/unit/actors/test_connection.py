@@ -1,4 +1,4 @@
-"""Messages over a socket pair, however the bytes are divided."""
+"""Messages cross a socket pair whole and in order, however the bytes are divided."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finding cycles in waits, and finding waits in stacks."""
+"""The calls that an actor waits for are read from its stacks, and cycles among those calls are detected."""
 
 from __future__ import annotations
 

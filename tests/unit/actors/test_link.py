@@ -1,4 +1,4 @@
-"""A link to an actor whose cluster has died."""
+"""A call to an actor fails once the actor's cluster has died."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asking the supervisor: how long it is waited for."""
+"""A request to the supervisor waits while there is progress, and notices the supervisor's death."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long a backup waits for the node that it has asked."""
+"""A backup keeps waiting for a node while that node's checkpoint grows."""
 
 from pathlib import Path
 

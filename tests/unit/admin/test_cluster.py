@@ -1,4 +1,4 @@
-"""A handle on a cluster of which nothing runs says so."""
+"""A `Cluster` handle copes with nodes that are stopped, leaving, removed or replaced."""
 
 from __future__ import annotations
 

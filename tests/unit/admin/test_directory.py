@@ -1,4 +1,4 @@
-"""A cluster's directory: made whole or not at all, changed only where that is safe."""
+"""A cluster's directory is created atomically, and only safe changes to it are allowed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults of the network: which links a request cuts, who is told, and what people read."""
+"""A request for a network fault selects the right links, reaches the right nodes, and is described to the user."""
 
 from __future__ import annotations
 

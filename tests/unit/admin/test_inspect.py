@@ -1,4 +1,4 @@
-"""What the files of a node tell while it is down; looking at them changes nothing, damaged ones included."""
+"""Inspection reports on the files of a stopped node and never changes them, even if they are damaged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The status that the replies of the supervisor and the replicas give, as JSON."""
+"""The JSON status is built from the replies of the supervisor and the replicas."""
 
 from __future__ import annotations
 

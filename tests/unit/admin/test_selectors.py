@@ -1,4 +1,4 @@
-"""Selectors: what people may call the processes of a cluster, and what they are told when that is nobody."""
+"""A selector names processes of a cluster, and one that matches nothing gives a helpful error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which descriptors of an import forks cannot share."""
+"""The descriptors that an import has opened are reported if forked processes cannot share them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A client that answers at once, or when told, and remembers what it was asked."""
+"""A fake client that records its requests, and answers them immediately or on demand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two written results: which runs belong together, what differs, and whether B is worse."""
+"""A comparison of two result files pairs their runs, lists the differences, and detects regressions."""
 
 from __future__ import annotations
 

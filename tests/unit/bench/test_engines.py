@@ -1,4 +1,4 @@
-"""Rounds of private clusters: who takes its turn when, what of several rounds is one figure, what is left of a part."""
+"""An engine comparison alternates between the engines, merges their rounds, and keeps finished rounds on Ctrl-C."""
 
 from __future__ import annotations
 

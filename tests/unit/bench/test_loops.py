@@ -1,4 +1,4 @@
-"""The loops against a client that answers at once: what is counted, what is measured from when."""
+"""The load loops count operations and measure latency from the right moment. A fake client answers immediately."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from zcluster.errors import InvalidInput, Unknown
 
 
 async def with_a_stall(load: Load, seconds: float, request: int = 1) -> Result:
-    """Of a client that answers the request with this number, and those sent meanwhile, only after so long."""
+    """Run the load on a client that stalls for `seconds` at the request with this number."""
     kv = FakeClient().aio.kv
     kv.hang_on = request
     task = asyncio.create_task(drive("kv", load, lambda: kv.put("k", b"v"), {}))

@@ -1,4 +1,4 @@
-"""The text, the JSON object that programs rely on, and objectives."""
+"""A benchmark result is rendered as text and as stable JSON, and is checked against objectives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The curve: when it ends, where its knee is, what programs get, and that its picture shows every step."""
+"""A sweep stops at the right step, finds the knee of its curve, and reports every step in its JSON and its plot."""
 
 from __future__ import annotations
 

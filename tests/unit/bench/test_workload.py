@@ -1,4 +1,4 @@
-"""What a cluster is asked for: keys, values and tasks, by a client that answers at once."""
+"""A workload generates the requested keys, values and tasks. A fake client answers immediately."""
 
 from __future__ import annotations
 

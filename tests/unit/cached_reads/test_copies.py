@@ -1,4 +1,4 @@
-"""The rule that keeps a copy valid, and what a replica's machine enters into the table."""
+"""A cached value stays valid only until a replica records a change to it in the change table."""
 
 from __future__ import annotations
 

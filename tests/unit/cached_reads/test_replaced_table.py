@@ -1,4 +1,4 @@
-"""A client's copies end when another file takes the table's name, however that comes about."""
+"""A client discards its cached values whenever the change table's file is replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica that has no table still keeps its promise to the clients of a table that it has never seen."""
+"""A replica that has not opened the change table still protects that table's clients from stale reads."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a run may begin."""
+"""A chaos run waits for an election before it begins, and refuses a cluster with a lasting problem."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The faults of a run of chaos: drawn from the seed alone, one at a time, never a majority without being asked to."""
+"""Chaos faults depend only on the seed, come one at a time, and affect a majority only on request."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_default_faults_keep_a_majority(nodes: int) -> None:
     assert (("partition", "bridge") in seen) == (nodes >= 5)
 
 
-def test_only_those_who_ask_lose_the_majority() -> None:
+def test_the_majority_is_lost_only_on_request() -> None:
     assert not {fault.kind for seed in range(40) for fault in draw(seed)} & set(STOPPING)
     assert {fault.kind for seed in range(40) for fault in draw(seed, kinds=KINDS)} == set(KINDS)
 

@@ -1,4 +1,4 @@
-"""Recorded traffic against a store in memory: what it records is true, and a wrong store does not get away with it."""
+"""Chaos traffic records an accurate history, which exposes an incorrect store. The store here is in memory."""
 
 from __future__ import annotations
 
@@ -313,7 +313,7 @@ def test_errors_are_recorded_as_what_they_mean(error: Exception, status: str) ->
     assert {o.status for o in running.operations() if o.kind != "get"} == {status}
 
 
-def test_who_waits_for_writes_hears_of_a_bug() -> None:
+def test_waiting_for_writes_raises_a_callers_exception() -> None:
     running = traffic(Broken()).start()
     with pytest.raises(ZeroDivisionError):
         running.wait_writes(1_000_000, 30)

@@ -1,4 +1,4 @@
-"""Histories for tests: made from real sequential runs, a checker that tries every order, and one that checks an order.
+"""Generate histories from sequential runs, check them by brute force, and validate a given order.
 
 None of it shares a line with the checker under test.
 """

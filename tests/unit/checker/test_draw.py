@@ -1,4 +1,4 @@
-"""The picture of a window as text."""
+"""A window of a history is drawn as text."""
 
 from __future__ import annotations
 

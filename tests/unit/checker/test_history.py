@@ -1,4 +1,4 @@
-"""The format of histories: what is read back is what was written; what is no history is named by line and field."""
+"""A history reads back as it was written, and an invalid one is refused with its line and field."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search against histories by hand, real runs, and a checker that tries every order."""
+"""The linearizability search agrees with known examples, real runs and a brute-force checker."""
 
 from __future__ import annotations
 

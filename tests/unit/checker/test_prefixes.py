@@ -1,4 +1,4 @@
-"""The checker on list, count and delete_prefix, against a judge that tries every order."""
+"""The checker agrees with a brute-force search on `list`, `count` and `delete_prefix`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verdicts on whole histories: the window is small, true, and readable."""
+"""The verdict on a non-linearizable history shows a small, readable window that contains the violation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line without any process: a cluster that remembers what it was asked, in a private home."""
+"""Run commands in the test's process, in a private home, against a fake cluster that records its requests."""
 
 from __future__ import annotations
 

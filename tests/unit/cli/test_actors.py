@@ -1,4 +1,4 @@
-"""actors: the records of a cluster's actors as a table, in the status and for the dashboard; ending them."""
+"""Actors appear in the `actors` table, the status and the dashboard, and a command can end them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Speaking on a terminal: notices while something takes long; and an end when nobody reads any more."""
+"""A slow command shows progress on a terminal, and a command ends when its output has no reader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""bench: options become a load, results a table or one object, a missed objective exit code 8."""
+"""`bench` builds a load from its options, prints a table or JSON, and exits with 8 if an objective is missed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""up, down, stop, start, restart, scale, transfer, ls, wait: what they ask for and what they say."""
+"""The commands that start, stop, scale and list clusters send the right requests and report the outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `lock` refuses, and what `put` and `get` say of revisions and ttls."""
+"""`lock` refuses invalid arguments, and `put` and `get` report revisions and ttls."""
 
 from __future__ import annotations
 

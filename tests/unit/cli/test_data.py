@@ -1,4 +1,4 @@
-"""put, get, keys, del, incr, cas, backup, restore: bytes in, bytes out, and an exit code for each outcome."""
+"""The commands for keys and backups pass bytes through unchanged, and have an exit code for each outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo's parts that need no cluster: what is counted, how the gap is measured, what ends the writer."""
+"""The demo counts its writes, measures the outage and stops its writer. These tests need no cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""doctor: each check finds what it looks for, and one that breaks is a finding."""
+"""Each check of `doctor` detects its problem, and a check that crashes is reported as a finding."""
 
 from __future__ import annotations
 

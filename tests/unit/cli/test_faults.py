@@ -1,4 +1,4 @@
-"""partition, slow, flaky, heal: what reaches the cluster, and what people and programs are told."""
+"""`partition`, `slow`, `flaky` and `heal` send the right request, and report it as text and JSON."""
 
 from __future__ import annotations
 

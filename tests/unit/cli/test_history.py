@@ -1,4 +1,4 @@
-"""events and logs: many files as one, in order of time, rotation noticed."""
+"""`events` and `logs` merge several files in time order, and notice log rotation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""inspect: one node at a time, in words for people and as one object."""
+"""`inspect` describes one node, as text or as a JSON object."""
 
 from __future__ import annotations
 

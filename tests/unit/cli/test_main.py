@@ -1,4 +1,4 @@
-"""Global options anywhere; every error has its line, its exit code and its JSON; never a traceback unasked."""
+"""Global options work in any position. Every error has a message, an exit code and JSON, and hides its traceback."""
 
 from __future__ import annotations
 

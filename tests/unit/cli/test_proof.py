@@ -1,4 +1,4 @@
-"""sim, check, chaos: exit codes, text, JSON, drawing, bad input."""
+"""`sim`, `check` and `chaos` report their verdicts as text, JSON and exit codes, and refuse bad input."""
 
 from __future__ import annotations
 

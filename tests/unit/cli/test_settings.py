@@ -1,4 +1,4 @@
-"""Settings: flag, environment, ./zcluster.toml, the user's file, default; each with its origin, each checked."""
+"""Settings are validated, and come from a flag, the environment, ./zcluster.toml, the user's file or the default."""
 
 from __future__ import annotations
 

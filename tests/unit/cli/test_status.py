@@ -1,4 +1,4 @@
-"""status, dashboard: exactly as documented, plain off a terminal, and the exit code says the state."""
+"""`status` and `dashboard` print what the manual shows, without colour in a pipe. The exit code reflects the state."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_exit_code_of_state(run: Run, cluster: FakeCluster, state: str, code: in
     }
 
 
-def test_colours_for_who_forces_them(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colours_can_be_forced(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "dumb")
     for value, others, colours in (("1", [], True), ("", [], False), ("1", ["--no-color"], False)):
         monkeypatch.setenv("FORCE_COLOR", value)

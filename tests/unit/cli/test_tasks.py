@@ -1,4 +1,4 @@
-"""submit, run, shell, tasks: what is called, what is printed, whose exit code it is."""
+"""`submit`, `run`, `shell` and `tasks` make the right calls, print the results and return the right exit code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""top: what goes on, with rates of the time since the look before, as much as there is room for."""
+"""`top` shows current activity and the rates since its last refresh, and fits them to the terminal."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_top_fills_the_terminal_and_no_more(columns: int, rows: int, working: Fa
         assert lines[-1].endswith("term 99")
 
 
-def test_room_is_shared_by_who_needs_it() -> None:
+def test_tables_and_events_share_the_rows_by_need() -> None:
     few, many = ["HEAD", "a"], ["HEAD", *"abcdefgh"]
     events = [f"event {number}" for number in range(100)]
 

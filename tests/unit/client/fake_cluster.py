@@ -1,4 +1,4 @@
-"""A cluster in one thread: ROUTER sockets as nodes offer them, over one machine that applies at once."""
+"""A fake cluster in one thread: a ROUTER socket for each node, and one state machine that applies writes at once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same with `async`: one loop, several loops, cancelled callers; against a cluster in one thread."""
+"""The async store client works with one or several event loops, and with cancelled callers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an answer, or none, means to those who wait."""
+"""A reply, or the lack of one, becomes the right result or error for the waiting caller."""
 
 from __future__ import annotations
 

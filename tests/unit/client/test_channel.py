@@ -1,4 +1,4 @@
-"""The client's channel against a plain echo ROUTER: who drives, who wakes, what survives."""
+"""Threads share a client's channel: one polls the socket and wakes the others. The peer is an echo server."""
 
 from __future__ import annotations
 

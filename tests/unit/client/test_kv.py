@@ -1,4 +1,4 @@
-"""Blocking calls, many threads; against a cluster in one thread."""
+"""The blocking store client works from many threads. The cluster is a fake."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a client tells of itself by `logging`: who leads, by name, and nothing to who has not asked."""
+"""A client logs the leader's name through `logging`, and is silent unless logging is configured."""
 
 from __future__ import annotations
 

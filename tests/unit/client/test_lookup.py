@@ -1,4 +1,4 @@
-"""A client finds the nodes that its cluster has by now, and asks the disk for them only so often."""
+"""A client discovers the current nodes of its cluster, and limits how often it reads them from disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zcluster.client.session import Nodes
 from zcluster.config import place_of, save_spec
 
 
-def test_who_is_new_and_who_is_gone(three: FakeCluster) -> None:
+def test_refresh_reports_added_and_removed_nodes(three: FakeCluster) -> None:
     full = three.spec
     save_spec(msgspec.structs.replace(full, nodes=full.nodes[1:]))
     nodes, lookup = Nodes((1, 2), read_target=0), Lookup(msgspec.structs.replace(full, nodes=full.nodes[:2]), 0)

@@ -1,4 +1,4 @@
-"""Who is believed to lead, and who is asked: by announcements in any order, and while nobody answers."""
+"""A client tracks the leader from announcements in any order, and chooses a node to ask when none replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests: what waits, what is in flight, when somebody has to look again, and whom an answer belongs to."""
+"""The client tracks queued and in-flight requests and their deadlines, and matches each reply to its request."""
 
 from __future__ import annotations
 

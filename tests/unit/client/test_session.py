@@ -1,4 +1,4 @@
-"""The retry logic, input by input, in virtual time: frames, leaders, silence."""
+"""A session sends frames, follows the leader, and retries when no reply comes. Time is virtual."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The session against a small unreliable cluster, in virtual time: lost and late answers, leaders that come and go,
-sessions that are evicted. Whatever happens, each operation gets one result, and that result is true."""
+"""Each operation gets exactly one correct result despite lost replies, leader changes and evicted sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The retry logic, input by input, in virtual time: time-outs, refusals, bounds, the end."""
+"""A session handles timeouts and refusals, keeps its bounds, and closes cleanly. Time is virtual."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Numbers of write frames: none twice, and the floor never passes one that wants an answer."""
+"""No two write frames share a number, and the session's floor never passes a frame that awaits a reply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases, watches and transactions in threads, against a cluster in one thread."""
+"""Leases, watches and transactions work through the blocking client. The cluster is a fake."""
 
 from __future__ import annotations
 
@@ -195,7 +195,7 @@ def test_a_new_leader_goes_on(three: FakeCluster) -> None:
     kv.close()
 
 
-def test_what_a_cluster_refuses(kv: KV, cluster: FakeCluster) -> None:
+def test_a_refused_watch_raises_the_matching_error(kv: KV, cluster: FakeCluster) -> None:
     def refuse(code: int) -> None:
         cluster.filter = lambda kind, _: (wire.FAILED, wire.encode([code, "no"])) if kind == wire.WATCH else True
 

@@ -1,4 +1,4 @@
-"""Leases, watches and transactions in event loops, against a cluster in one thread."""
+"""Leases, watches and transactions work through the async client. The cluster is a fake."""
 
 from __future__ import annotations
 

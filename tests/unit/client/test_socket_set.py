@@ -1,4 +1,4 @@
-"""Sockets watched together: whatever a send does to a descriptor's edge, what came is found before anybody sleeps."""
+"""A socket set finds every received message before it sleeps, even if a send consumed the edge-triggered event."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class World:
         return self.peer.recv_multipart()
 
     def sleep(self) -> None:
-        """As a waiter does: never while somebody is unread."""
+        """Sleep as a waiting thread does: never while a socket has unread messages."""
         if not self.sockets.unread:
             ready = self.epoll.poll(TIMEOUT_MS / 1000)
             assert ready, "nobody would have woken it"

@@ -1,4 +1,4 @@
-"""What a session asks for leases and watches, in virtual time."""
+"""A session sends the requests that keep its leases and watches alive. Time is virtual."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases and watches against the small unreliable cluster: lost and late answers, leaders that come and go."""
+"""Leases and watches keep their guarantees despite lost and late replies and leader changes."""
 
 from __future__ import annotations
 

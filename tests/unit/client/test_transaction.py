@@ -1,4 +1,4 @@
-"""Transactions: what is sent, what is refused before, and what results mean."""
+"""A transaction is validated before it is sent, and its request and results are translated correctly."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_transaction_that_fails() -> None:
         result.result()
 
 
-def test_it_is_committed_once() -> None:
+def test_a_committed_transaction_cannot_be_used_again() -> None:
     transaction = Transaction(BUILDER, Sender([True, []]))
     transaction.commit()
     for again in (transaction.commit, lambda: transaction.get("k"), lambda: transaction.otherwise.get("k")):

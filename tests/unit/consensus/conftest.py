@@ -1,4 +1,4 @@
-"""A test of the contract runs once for each engine: it asks for one of these, and knows nothing more of the engine."""
+"""These fixtures run a contract test once for each consensus engine, without exposing the engine to it."""
 
 from __future__ import annotations
 

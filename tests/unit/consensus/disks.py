@@ -1,4 +1,4 @@
-"""What survives of a replica in a test: a log that is cut where it conflicts, or slots that may have holes."""
+"""The durable state of a test's replica: a Raft log that is truncated at conflicts, or Paxos slots with holes."""
 
 from __future__ import annotations
 

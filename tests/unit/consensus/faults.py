@@ -220,7 +220,7 @@ class Faults:
             self.network.pump(node)
 
     def switch_off(self) -> None:
-        """Whoever has left goes for good, as soon as anybody was told of it."""
+        """Stop a removed replica permanently, as soon as its removal has been reported."""
         told = [members.decode(e) for _, e in sorted(self.network.oracle.committed.items()) if e.kind == KIND_CONFIG]
         for before, after in pairwise([self.network.initial, *told]):
             for replica in {*before.voters, *before.learners} - {*after.voters, *after.learners} - self.gone:

@@ -1,4 +1,4 @@
-"""Who looks at all replicas of a test's network together: what both engines promise, and what each does."""
+"""Oracles check invariants across all replicas of a test's network, both shared and engine-specific ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One core under a microscope: step messages in, look at exactly what comes out. For either engine."""
+"""Drive a single core of either engine: deliver messages to it, and inspect its exact output."""
 
 from __future__ import annotations
 
@@ -236,7 +236,7 @@ class Solo(ABC):
 
     @staticmethod
     def vote_of(term: int) -> int:
-        """Of a replica that knows this term."""
+        """Return the stored vote of a replica that knows this term."""
         return 0
 
     @classmethod
@@ -278,7 +278,7 @@ class Solo(ABC):
 
     @abstractmethod
     def acknowledged(self) -> list[tuple[int, int]]:
-        """(leader, up to where) of each acknowledgement since the last call."""
+        """Return the leader and the index of each acknowledgement since the last call."""
 
     @abstractmethod
     def bring_into_force(self, *peers: int) -> None:

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: checkpoints for those who are behind, and replicas whose disk was damaged."""
+"""Both engines send checkpoints to lagging replicas, and repair replicas whose disks were damaged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: what proof of a death changes, and how soon somebody else leads."""
+"""Both engines elect a new leader promptly once the old one is known to be dead."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_certificate_of_follower_changes_nothing(new_solo: NewSolo) -> None:
     assert (solo.core.leader, solo.core.next_deadline()) == (2, before)
 
 
-def test_what_dead_said_last_does_not_bring_them_back(new_solo: NewSolo) -> None:
+def test_late_heartbeat_from_dead_leader_is_ignored(new_solo: NewSolo) -> None:
     solo = new_solo(2)
     solo.follow(1)
     solo.core.peer_lost(1, 1, solo.now)

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: who leads, and whom a replica follows. Deaths: `test_contract_deaths`."""
+"""Both engines elect a leader, and replicas follow the right one. `test_contract_deaths` covers dead leaders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine, under seeded random faults. A failing seed is in the test's name."""
+"""Neither engine loses a committed entry under seeded random faults. A failing seed is in the test's name."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_nobody_ever_diverges_over_power_cuts_in_weak_mode(engine: str, seed: in
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=[pytest.mark.slow] if seed >= 1 else []) for seed in range(deep(12))]
 )
-def test_as_many_as_it_takes_go_on_when_nobody_else_comes_back(engine: str, seed: int) -> None:
+def test_a_bare_quorum_makes_progress_while_the_others_stay_down(engine: str, seed: int) -> None:
     faults = SlotFaults(seed) if engine == "paxos" else Faults(seed)
     faults.run()
     leave_few(faults)

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: whatever a peer sends, `step` never raises and never harms."""
+"""In both engines, no message from a peer makes `step` raise or corrupt the replica's state."""
 
 from __future__ import annotations
 

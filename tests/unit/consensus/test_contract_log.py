@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: what is acknowledged, counted, handed out, and how much is under way."""
+"""Both engines follow the same rules to acknowledge, commit and deliver entries, and bound the entries in flight."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_acknowledgement_waits_for_disk_and_one_serves_turn(new_solo: NewSolo) -
     assert solo.acknowledged() == [(2, 4)]
 
 
-def test_what_comes_late_or_twice_takes_nothing_back(new_solo: NewSolo) -> None:
+def test_late_or_duplicate_messages_undo_nothing(new_solo: NewSolo) -> None:
     solo = new_solo()
     log = solo.log(1, 1, 1, 1)
     solo.replicate(2, 1, log)

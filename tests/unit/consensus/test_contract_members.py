@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: who belongs to the cluster, and handing leadership over."""
+"""Both engines change membership and transfer leadership safely."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_learner_that_is_not_there_is_not_promoted(new_network: NewNetwork) -> N
 
 
 def test_no_change_leaves_majority_of_silent_voters(new_solo: NewSolo) -> None:
-    """Of voters 1 and 3 with 3 dead, nobody could ever bring it about, nor decide on anything behind it."""
+    """If only voters 1 and 3 remained and 3 is dead, neither the change nor any later entry could commit."""
     solo = new_solo()
     solo.lead()
     solo.now += TIMEOUT
@@ -117,7 +117,7 @@ def test_no_change_leaves_majority_of_silent_voters(new_solo: NewSolo) -> None:
 
 
 def test_no_change_stops_cluster_that_has_lost_two_of_five(new_network: NewNetwork) -> None:
-    """Of four with two dead nothing could be decided, and the service would stop."""
+    """With two of four voters dead, nothing could commit and the service would stop."""
     network = new_network(5)
     leader = network.elect()
     assert network.commit(b"a")
@@ -144,7 +144,7 @@ def test_voter_silent_in_this_term_is_not_heard(new_solo: NewSolo) -> None:
     assert solo.core.propose_config(ConfigChange(REMOVE, 5), solo.now) == 2
 
 
-def test_who_is_known_to_be_dead_does_not_count_as_heard(new_solo: NewSolo) -> None:
+def test_dead_voter_does_not_count_as_responsive(new_solo: NewSolo) -> None:
     """Its death is proved at once; it was heard a moment ago."""
     solo = new_solo()
     solo.lead()

@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: entries leave memory, and are read back for those that need them."""
+"""Both engines evict entries from memory, and read them back from disk for the replicas that need them."""
 
 from __future__ import annotations
 

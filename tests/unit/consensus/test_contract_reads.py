@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: read barriers, leases, bounded reads."""
+"""Both engines keep the guarantees of read barriers, lease reads and bounded reads."""
 
 from __future__ import annotations
 

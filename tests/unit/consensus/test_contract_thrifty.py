@@ -1,4 +1,4 @@
-"""The contract, whatever the engine: who gets entries at once, who a little later, and nobody waits for a slow one."""
+"""Both engines send entries to a quorum first and to the other replicas later, and never wait for a slow replica."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One Paxos core under a microscope, and small networks: each test is a promise of the protocol."""
+"""Each test checks one rule of Paxos, on a single core or a small network (Lamport, "Paxos Made Simple")."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_part_of_report_that_was_not_asked_for_does_not_count() -> None:
     assert solo.core.is_leader
 
 
-def test_what_proposer_holds_is_not_told_again() -> None:
+def test_promise_omits_entries_that_proposer_has() -> None:
     acceptor = SoloPaxos(2, term=ballot(2, 3), log=[value(1, 1, 3), value(2, 2, 3), value(3, 1, 3)])
     acceptor.step(1, Prepare(ballot(3, 1), 1, 2, ballot(1, 3)))
     assert [e.index for e in acceptor.last(Promised).entries] == [2, 3]
@@ -199,7 +199,7 @@ def test_proposer_takes_no_checkpoint() -> None:
     assert solo.core.is_leader and solo.core.commit_index == 1
 
 
-def test_what_log_holds_up_to_checkpoint_is_left_out() -> None:
+def test_recovery_ignores_slots_that_checkpoint_covers() -> None:
     """It need not be what was chosen there."""
     log = [value(1, 1, 2), value(2, 1, 2), value(3, 1, 2), value(5, 1, 2)]
     slots = Slots.recover(SnapshotMeta(2, ballot(2, 3), Configuration((1, 2, 3))), log)

@@ -1,4 +1,7 @@
-"""The members of a Paxos cluster and flexible quorums: stop-sign, seal, phase 1 behind a change, sizes of quorums."""
+"""Paxos changes its members safely with a stop-sign, and supports flexible quorums.
+
+Sources: Lamport, Malkhi and Zhou, "Reconfiguring a State Machine"; Howard, Malkhi and Spiegelman, "Flexible Paxos".
+"""
 
 from __future__ import annotations
 
@@ -189,7 +192,7 @@ def test_phase_1_behind_change_is_retried_each_round() -> None:
 
 @pytest.mark.shows(mistake="Paxos: a proposer that cannot succeed keeps its ballot")
 def test_stalled_phase_1_behind_change_is_given_up() -> None:
-    """Who is to promise may have left by a later change, while those who know of it hear a proposer, and wait."""
+    """A later change may have removed the needed acceptors, while the others still hear the proposer and wait."""
     solo = settled_up_to_a_change()
     begun = solo.now
     while solo.core.is_leader:
@@ -207,7 +210,7 @@ def test_proposer_behind_new_members_checkpoint_gives_up() -> None:
 
 
 @pytest.mark.shows(mistake="Paxos: a proposer that cannot succeed keeps its ballot")
-def test_whoever_settles_its_own_removal_late_is_told_to_give_up() -> None:
+def test_proposer_that_commits_its_own_removal_late_is_told_to_give_up() -> None:
     """Acceptor 3 knows members that came behind it. What it refuses is phase 1 behind the change, not the ballot."""
     later = [
         value(1, 1, 2, members.encode(Configuration((2, 3))), KIND_CONFIG),
@@ -309,8 +312,8 @@ def test_one_change_never_makes_election_impossible(voters: int, setting: int) -
     assert voters == 1 or prepare_quorum_size(voters - 1, setting) <= max(needed - 1, 1)
 
 
-def test_whoever_was_removed_unawares_is_promised_nothing() -> None:
-    """Not even by others that were removed since: together they were a majority once, and would lead again."""
+def test_replica_unaware_of_its_removal_gets_no_promise() -> None:
+    """Members that were removed later refuse it too. Otherwise their former majority could elect a leader again."""
     network = paxos_network(3)
     leader = network.elect()
     assert network.commit(b"a")
@@ -403,7 +406,7 @@ def test_full_accept_quorum_settles_change_with_damaged_acceptor() -> None:
 
 
 @pytest.mark.parametrize("by_checkpoint", [False, True])
-def test_whoever_joins_goes_by_quorum_of_log(by_checkpoint: bool) -> None:
+def test_joining_replica_takes_quorum_size_from_log(by_checkpoint: bool) -> None:
     """It is told with the members, and no setting of its own has a say."""
     network = paxos_network(5, accept_quorum=2, settings=CoreSettings(retained_bytes_max=0))
     leader = network.elect()

@@ -1,4 +1,8 @@
-"""What only Raft does: votes and pre-votes, the log's consistency check, changes in force on append."""
+"""The Raft core follows the rules that are specific to Raft.
+
+These cover votes (Raft paper §5.2), pre-votes (Ongaro's thesis §9.6), the log's consistency check (paper §5.3), and
+configurations that take effect when they are appended.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All interleavings of a small model: three acceptors, two proposers, two or three ballots.
+"""Paxos is safe in every interleaving of a small model: three acceptors, two proposers, two or three ballots.
 
 Messages are lost, doubled and reordered in every way: what was sent may be delivered at any later time, any number of
 times, or never.

@@ -1,4 +1,4 @@
-"""The values beside the protocol: log, quorum, progress, writes, and the invariants that watch over them."""
+"""The data structures of consensus (log, quorum, progress and pending writes) keep their invariants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks of an event loop take turns as threads do: the same steps, awaited."""
+"""The async coordination primitives behave like the blocking ones."""
 
 from __future__ import annotations
 

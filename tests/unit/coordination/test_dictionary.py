@@ -1,4 +1,4 @@
-"""A dictionary that several share: as a `dict`, but for what others do meanwhile."""
+"""A shared dictionary behaves like a `dict`, except that other clients may change it concurrently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns: one after the other, in order, whoever dies, hangs or gives up."""
+"""Waiters acquire a lock one at a time and in order, even if others die, hang or give up (docs/coordination.md)."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_lost_lock_is_told_and_its_transaction_refused(store: Store) -> None:
     assert lock.acquire() > next_token
 
 
-def test_who_lost_it_may_queue_again(store: Store) -> None:
+def test_a_lost_lock_can_be_acquired_again(store: Store) -> None:
     client = Client(store)
     lock = Lock(client, "l")
     token = lock.acquire()

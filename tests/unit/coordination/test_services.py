@@ -1,4 +1,4 @@
-"""Who is registered lives: gone with its process, back after a pause."""
+"""A service's registration disappears when its process dies, and returns when a paused process resumes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_entry_comes_back_after_its_lease_was_lost() -> None:
     assert store.data == store.leases == {}
 
 
-def test_name_passes_to_who_comes_later() -> None:
+def test_a_later_registration_takes_over_the_name() -> None:
     """A restarted service need not wait for the end of its predecessor's lease."""
     store = Store()
     old, new = Client(store), Client(store)

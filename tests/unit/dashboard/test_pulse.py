@@ -1,4 +1,4 @@
-"""The client that the charts come from, with a store that answers from a list."""
+"""The dashboard's probing client supplies the data of the charts. A fake store gives it scripted answers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last events again: after each, who led, who was down, what was cut."""
+"""The dashboard's replay reconstructs the leader, the stopped nodes and the cut links after each recent event."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def happened(*events: Map) -> list[Map]:
 
 
 def about(node: str, event: str, **facts: Any) -> Map:
-    """Of a supervisor; that of a replica has no `process`."""
+    """Build an event of the supervisor. A replica's events have no `process`."""
     return {"event": event, "node": node, "process": node, **facts}
 
 
@@ -60,7 +60,7 @@ def test_a_leader_is_killed_and_another_one_follows() -> None:
     assert found[3]["term"] == "term 5"
 
 
-def test_who_is_started_first_was_down_and_who_led_is_said_by_the_next() -> None:
+def test_initial_roles_are_inferred_from_later_events() -> None:
     found = steps(about("n3", "started"), {"event": "leader", "node": "n3", "term": 7, "previous": "n2"})
     assert [roles(then) for then in found] == ["follower leader follower", "follower follower leader"]
     (first, _) = steps(about("n2", "paused"), about("n3", "started"))

@@ -1,4 +1,4 @@
-"""What a page learns of tasks and logs, also from a router and replicas that are older than the questions."""
+"""The dashboard samples tasks and logs, and tolerates older routers and replicas that do not know its requests."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def timeline(**changes: Any) -> Map:
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Of a cluster of two nodes; each look asks anew."""
+    """The directory of a two-node cluster. Samples are not cached."""
     monkeypatch.setattr(sampler, "FRESH_S", -1.0)
     spec = ClusterSpec(
         format=1,

@@ -1,4 +1,4 @@
-"""The dashboard's server: who is served, what the page gets, what its buttons do. No process, no cluster."""
+"""The dashboard's server checks access, serves the page's data and performs its actions. The cluster is a fake."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def test_buttons_refresh_the_state(server: Dashboard, cluster: FakeCluster) -> N
     assert json.loads(ask(server, "/state")[1])["writing"] is True
 
 
-def test_what_a_page_sends_ends_with_it(server: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_stop_when_the_page_is_closed(server: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
     ask(server, "/act", {"verb": "write"})
     server.service_actions()
     assert server.pulse.writing

@@ -1,4 +1,4 @@
-"""What a group does about faults that are not a record's: outages, full clusters, stalls, restores and lost records."""
+"""A consumer group handles outages, full clusters, stalls, restores and lost records."""
 
 from __future__ import annotations
 

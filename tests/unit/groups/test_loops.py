@@ -1,4 +1,4 @@
-"""A consumer that commits inside its loop over a batch skips no record; and a group's own pauses."""
+"""A consumer that commits inside its loop over a batch skips no record. These tests also cover a group's pauses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The members' own recipes under seeded faults, interleaved step by step on a virtual clock.
+"""Group members keep their guarantees under seeded faults, interleaved step by step on a virtual clock.
 
 Each commit also appends its records' offsets to the stream "output", so that stream is the history that is checked.
 """

@@ -1,4 +1,4 @@
-"""What a hook of `around` sees when its job ends early."""
+"""An `around` hook sees the outcome of a job that ends early."""
 
 from __future__ import annotations
 

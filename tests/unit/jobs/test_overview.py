@@ -1,4 +1,4 @@
-"""What the stored keys of a queue become in the status, the tables of functions and the metrics."""
+"""The status, the tables of functions and the metrics are computed from the stored keys of a queue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A workflow gets a value again although the checks of its class no longer pass."""
+"""A workflow's stored value is restored even if its class's validation would now reject it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Work that is done does not fail for the kind of dict, number or string that it returns."""
+"""A finished job does not fail because it returns a special kind of dict, number or string."""
 
 from __future__ import annotations
 

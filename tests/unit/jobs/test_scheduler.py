@@ -1,4 +1,4 @@
-"""The scheduler's decisions, one story at a time."""
+"""Each test checks the scheduler's decisions in one scenario."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retries, expiry, pauses, parked claims, stored schedules, failure hooks and history, one story at a time."""
+"""The scheduler handles retries, expiry, pauses, parked claims, stored schedules, failure hooks and history."""
 
 from __future__ import annotations
 

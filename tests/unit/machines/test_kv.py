@@ -1,4 +1,4 @@
-"""Operations on keys and values: what they answer, what they refuse, and that captures never show."""
+"""Key-value operations return the right results, refuse invalid input, and are unaffected by snapshot captures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exactly once: whatever order frames and their retries arrive in."""
+"""A write is applied exactly once, in whatever order its frames and their retries arrive."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Revisions, transactions, leases and the history, against a model, whatever is captured and restored meanwhile."""
+"""Revisions, transactions, leases and the history agree with a model, also across snapshots and restores."""
 
 from __future__ import annotations
 

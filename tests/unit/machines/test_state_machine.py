@@ -1,4 +1,4 @@
-"""The machine as a whole: determinism, garbage, snapshots."""
+"""The state machine is deterministic, tolerates malformed input, and can be restored from a snapshot."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NONCE = 77
 
 
 def session_id(nonce: int) -> int:
-    """Of the nonce-th registration."""
+    """Return the id of the session that was registered with this nonce."""
     return nonce << 32 | nonce
 
 

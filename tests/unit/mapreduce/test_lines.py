@@ -1,4 +1,4 @@
-"""`zcluster.lines`: choosing files, cutting them into splits, and reading them as people have them."""
+"""`zcluster.lines` selects files, cuts them into splits, and reads the variants that occur in practice."""
 
 import bz2
 import codecs

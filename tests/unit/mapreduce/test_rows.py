@@ -1,4 +1,4 @@
-"""`zcluster.rows`: CSV, TSV and JSON Lines files as people have them, whole and in splits."""
+"""`zcluster.rows` reads realistic CSV, TSV and JSON Lines files, whole and in splits."""
 
 import csv
 import gzip

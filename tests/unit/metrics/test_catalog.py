@@ -1,4 +1,4 @@
-"""The page and the board tell of the metrics that there are."""
+"""The manual and the Grafana dashboard name the metrics that exist."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zcluster.metrics.catalog import METRICS, sample_names
 PAGE = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
 
 
-def test_page_tells_of_every_metric() -> None:
+def test_manual_lists_every_metric() -> None:
     told = re.findall(r"^\| `(zcluster_\w+)(?:\{(.*)\})?` \| (.+) \|$", PAGE, re.MULTILINE)
     assert told == [(sample_names(name)[0], ",".join(metric.labels), metric.help) for name, metric in METRICS.items()]
 

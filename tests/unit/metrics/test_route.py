@@ -1,4 +1,4 @@
-"""The dashboard's server gives metrics to who sends their secret, which opens nothing else."""
+"""The dashboard serves metrics to callers that send the metrics secret, and that secret grants nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is told the metrics, in which form, and what an older node's answer makes of them."""
+"""The metrics endpoint checks the secret, negotiates the format, and tolerates replies from older nodes."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_secret_that_anybody_could_guess_is_replaced(damaged: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer ", "Bearer wrong", "Basic SECRET", "SECRET", "Bearer é"])
-def test_metrics_are_not_for_who_lacks_the_secret(header: str, cluster: Stopped) -> None:
+def test_metrics_require_the_secret(header: str, cluster: Stopped) -> None:
     header = header.replace("SECRET", serve.read_secret(cluster.directory))
     status, body, _ = serve.answer(cluster, header, "")
     assert status == HTTPStatus.UNAUTHORIZED
@@ -76,7 +76,7 @@ def test_metrics_of_a_stopped_cluster_say_so(cluster: Stopped) -> None:
     assert f'zcluster_state{{cluster="{cluster.directory.name}",state="stopped"}} 1.0'.encode() in body.splitlines()
 
 
-def test_openmetrics_for_who_accepts_it(cluster: Stopped) -> None:
+def test_openmetrics_is_served_if_the_caller_accepts_it(cluster: Stopped) -> None:
     body, kind = serve.expose(cluster, "application/openmetrics-text;version=1.0.0,text/plain;q=0.5")
     assert kind.startswith("application/openmetrics-text")
     assert body.endswith(b"# EOF\n")
@@ -110,7 +110,7 @@ def test_older_node_and_router_give_what_they_know() -> None:
 
 
 def test_processes_that_run_tasks_have_a_counter_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a sum over a worker's, the part of one that has ended would be missing: it would fall."""
+    """A single sum for each worker would decrease when one of its processes ended."""
     worker = WorkerStatus(name="n1.w1", node="n1", pid=7, usage=Usage(cpu_seconds=1.0, rss_bytes=5))
     status = a_status(nodes=[], routers=[], workers=[worker])
     counted = {}

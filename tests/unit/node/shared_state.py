@@ -102,7 +102,7 @@ class Leader:
         return turns
 
     def apply(self, *ops: list[Any]) -> list[Any]:
-        """As an entry of the log would; the next turn sees it."""
+        """Apply the operations as a log entry would. The replica sees their effect in its next turn."""
         return self.machine.kv.apply(list(ops))
 
     def ask(self, kind: int, *body: Any, client: bytes = A) -> int:

@@ -1,4 +1,4 @@
-"""The state that one replica's data hold: all that can be applied in order, and a word about the rest."""
+"""A backup from one replica's files contains all entries that can be applied in order, and reports the rest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a leader gives its leadership away by itself."""
+"""A leader hands over its leadership if its disk or event loop stalls, or if the preferred leader has caught up."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TIMEOUT = 600 * MS
 
 
 class Core:
-    """As much of a consensus core as is asked; remembers to whom leadership was handed."""
+    """A minimal fake of a consensus core, which records the targets of leadership transfers."""
 
     def __init__(self) -> None:
         self.is_leader = True
@@ -132,7 +132,7 @@ def test_each_handover_doubles_the_wait(core: Core) -> None:
 
 
 @pytest.mark.parametrize("fault", ["behind", "silent", "damaged", "learner"])
-def test_one_that_cannot_lead_is_not_preferred(core: Core, fault: str) -> None:
+def test_no_handover_to_preferred_node_that_cannot_lead(core: Core, fault: str) -> None:
     policy = make(preferred=3)
     if fault == "behind":
         core.match_index[3] = 5

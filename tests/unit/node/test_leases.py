@@ -1,4 +1,4 @@
-"""No lease ends before its client expects it, and all end some time, whatever clocks, pauses and leaders do."""
+"""No lease expires earlier than its client expects, and every lease eventually expires, despite faults."""
 
 from __future__ import annotations
 

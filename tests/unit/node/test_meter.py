@@ -1,4 +1,4 @@
-"""What a node counts: each request once, each operation by the node that served it, and nothing ever falls."""
+"""A node counts each request once and only the operations that it served, and its counters never decrease."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a replica tells of elections: who leads after whom, and how long nobody served; and of its log."""
+"""A replica reports leader changes, the length of each outage, and the state of its log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The quota that a leader works out, and when it writes it."""
+"""A leader computes the quota, and writes it to the log when needed."""
 
 from __future__ import annotations
 

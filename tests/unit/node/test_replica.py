@@ -1,4 +1,4 @@
-"""The replica against a scripted core: exact effects, nothing left over."""
+"""A replica with a scripted core produces exactly the expected effects."""
 
 from __future__ import annotations
 
@@ -721,7 +721,7 @@ def test_entries_advance_index_and_return_results() -> None:
     assert applied.meta == SnapshotMeta(2, 4, MEMBERS, 10)
 
 
-def test_it_goes_on_where_the_checkpoint_ends() -> None:
+def test_applying_continues_from_the_checkpoint() -> None:
     applied, machine = make_applied(SnapshotMeta(7, 3, MEMBERS, 500))
     applied.apply(frames(8, b"a", time_ms=20, term=5))
     assert machine.applied == [(8, 500, [b"a"])], "log time goes on from the checkpoint"

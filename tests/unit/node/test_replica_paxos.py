@@ -1,4 +1,4 @@
-"""What Paxos may do that Raft does not, as the replica sees it."""
+"""A replica handles the behaviour that Paxos allows and Raft does not."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_change_reproposed_by_another_is_answered() -> None:
 
 
 def test_checkpoint_waits_for_members() -> None:
-    """Whoever joins has no first members in its store, and a checkpoint says who the members are at its index."""
+    """A checkpoint must name the members at its index, and a joining replica does not know them at first."""
     limits = CheckpointPolicy(checkpoint_bytes=1, checkpoint_interval=1000)
     replica, core, _ = make(limits, applied=SnapshotMeta(0, 0, Configuration()))
     core.is_leader = False

@@ -1,4 +1,4 @@
-"""A request is understood as a whole, or refused with a reason; no write is answered by another entry."""
+"""A request is either parsed completely or refused with a reason. No write gets the result of another entry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The event loop with everything real but the log writer, which the test holds in its hand."""
+"""The node's event loop runs with its real components, except for a log writer that the test controls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checkpoints on their way: pieces of two are never mixed, and whatever goes wrong is answered."""
+"""A transfer never mixes the pieces of two checkpoints, and every failure gets a reply."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def bench() -> Iterator[Bench]:
 
 
 def answer(leader: zmq.Socket[bytes]) -> tuple[int, int]:
-    """(verdict, next offset)."""
+    """Return the verdict and the next offset of the receiver's reply."""
     decoded = PieceReply(*wire.decode(leader.recv()))
     return decoded.verdict, decoded.next_offset
 

@@ -1,4 +1,4 @@
-"""Digests at agreed indices, and checkpoints fed in slices to a thread that is slower than the loop."""
+"""Replicas compute digests at agreed indices, and pass checkpoints in slices to a slower writer thread."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_checkpoint_resumes_when_its_thread_has_room() -> None:
 
 
 def pump_until_idle(pump: SnapshotPump) -> None:
-    """As the loop does that nothing else wakes: at once, or when it is due."""
+    """Call the pump whenever it is due, as an otherwise idle event loop would."""
     while pump.pump() or pump.due < NEVER:
         pass
 

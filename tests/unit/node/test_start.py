@@ -1,4 +1,4 @@
-"""From a data directory to a replica: what a start takes from the disk, and what it refuses."""
+"""A starting replica loads its state from its data directory, and refuses data that it cannot use."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SPEC = ClusterSpec(
 
 
 def caused_by(code: int) -> StorageError:
-    """As storage raises it."""
+    """Return the error that storage raises for this errno."""
     error = OSError(code, os.strerror(code))
     wrapped = storage_error("write", Path("/wal"), error)
     wrapped.__cause__ = error

@@ -1,4 +1,4 @@
-"""The watchdog: the loop goes on while its thread waits for the disk, and never runs twice at once."""
+"""The watchdog keeps the event loop running while its thread waits for the disk, but never in two threads at once."""
 
 from __future__ import annotations
 

@@ -390,7 +390,7 @@ def test_too_many_watchers_are_refused_until_silent_ones_are_dropped() -> None:
     assert [number for _, number in leader.watches.asked] == [2, 3]
 
 
-def test_nobody_who_waits_wakes_the_loop() -> None:
+def test_idle_watch_does_not_wake_the_loop() -> None:
     leader = Leader()
     watch(leader, "k")
     assert leader.replica.next_deadline() > 3600 * SECOND

@@ -1,4 +1,4 @@
-"""Deployed services and consumers in the status, its text, the metrics and the dashboard's data."""
+"""Deployed services and consumers appear in the status, its text, the metrics and the dashboard's data."""
 
 from __future__ import annotations
 
@@ -110,7 +110,9 @@ def test_tables_and_metrics_show_the_same_figures() -> None:
         ({"paused": True, "service": None}, ("down", "unknown"), ["job_runner_paused", "service_down"]),
     ],
 )
-def test_one_that_cannot_run_is_a_problem(changes: dict[str, Any], states: tuple[str, str], codes: list[str]) -> None:
+def test_a_service_or_consumer_that_cannot_run_is_a_problem(
+    changes: dict[str, Any], states: tuple[str, str], codes: list[str]
+) -> None:
     status = status_of(**changes)
     assert (status.services[0].state, status.consumers[0].state) == states
     assert [problem.code for problem in status.problem_details] == codes

@@ -1,4 +1,4 @@
-"""Codes and their text."""
+"""Problem codes are rendered as readable messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store's life and, beside it, a model of what the store must remember.
+"""Run a sequence of operations on a store, and keep a model of what the store must remember.
 
 A life is a list of steps (put, cut, vote, checkpoint, install, trim, restart ...) run against a store on any disk and,
 in parallel, against `Model`. Whatever is recovered after a crash must be the model as it was acknowledged last, or one

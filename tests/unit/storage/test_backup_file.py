@@ -1,4 +1,4 @@
-"""Backup files and seeded stores: whole or refused, never half there."""
+"""A backup file, or a store that is seeded from one, is either complete or refused."""
 
 from __future__ import annotations
 

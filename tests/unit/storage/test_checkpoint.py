@@ -1,4 +1,4 @@
-"""Checkpoint files: whole or not there, readable, shippable, prunable."""
+"""Checkpoint files are written atomically, and can be read, transferred and pruned."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Power cuts at every disk operation of a busy life: whatever is recovered, everything acknowledged is there.
+"""After a power cut at any disk operation of a workload, recovery returns everything that was acknowledged.
 
 A life (`lives`) is run against a store and, in parallel, against a model of what must be remembered. The power is cut
 in the middle of the n-th disk operation, for every n, with nothing, everything or a random part of the unsynced bytes

@@ -1,4 +1,4 @@
-"""Frames and records: what the reader believes, and what it does not."""
+"""The reader accepts intact frames and records, and rejects damaged ones."""
 
 from __future__ import annotations
 

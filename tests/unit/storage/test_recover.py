@@ -1,4 +1,4 @@
-"""Opening a store: torn tails, damage, checkpoints, identity."""
+"""Opening a store handles torn tails, detects damage, loads checkpoints and checks the store's identity."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log while it is written: what reaches the disk, in which order, and what happens after a failure."""
+"""The write-ahead log writes to the disk in the right order, and stays safe after a failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The writer: when it writes, syncs and acknowledges. No sleeps: events and a clock that is set by hand."""
+"""The log writer writes, syncs and acknowledges at the right times. The tests control the clock and never sleep."""
 
 from __future__ import annotations
 

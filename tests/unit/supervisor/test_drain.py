@@ -1,4 +1,4 @@
-"""How long the workers of a node that goes for good may go on."""
+"""The workers of a node that is being removed get a limited time to finish their tasks."""
 
 from __future__ import annotations
 

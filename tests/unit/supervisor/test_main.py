@@ -1,4 +1,4 @@
-"""What requests to the supervisor do, where the order matters."""
+"""The supervisor performs the steps of a request in the right order."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from zcluster.tasks.running import RunningTask, RunningTaskReader, record_path
 
 
 def test_kill_marks_workers_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever sends the signals may be kept from going on after any of them."""
+    """The process that sends the signals may be interrupted after any of them."""
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(tmp_path))
     spec = directory.create("c", make_settings(nodes=1, workers=1))

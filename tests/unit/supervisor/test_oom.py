@@ -1,4 +1,4 @@
-"""Telling a death for lack of memory from any other, with files in the place of the kernel's."""
+"""An out-of-memory kill is distinguished from other deaths. Ordinary files stand in for the kernel's."""
 
 from __future__ import annotations
 

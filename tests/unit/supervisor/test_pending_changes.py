@@ -1,4 +1,4 @@
-"""Those who asked for a change: each is answered once, and what it hears is so."""
+"""Each request for a membership change gets exactly one reply, and the reply is accurate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plans: which step comes next, whatever has happened before."""
+"""The plan of a membership change yields the right next step from any state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Back-off: at once, then longer, never given up; failed disks are not hammered."""
+"""Restarts begin immediately, then back off, and never stop. A node with a failed disk is restarted slowly."""
 
 from __future__ import annotations
 

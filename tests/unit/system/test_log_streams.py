@@ -1,4 +1,4 @@
-"""When an open log follows its name, and when it must not."""
+"""A removed log is created again, unless its descriptor was redirected or another cluster has taken the directory."""
 
 import os
 

@@ -44,7 +44,7 @@ def test_run_file_on_full_disk(tmp_path: Path) -> None:
         run_files.write_run_file(tmp_path, me)
 
 
-def test_remove_run_file_fails(tmp_path: Path) -> None:
+def test_failure_to_remove_run_file_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("no directory")
     run_files.remove_run_file(tmp_path, "n1")
 

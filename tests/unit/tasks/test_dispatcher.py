@@ -89,7 +89,7 @@ def test_tasks_go_to_idle_workers_in_turn_and_the_function_once(bench: Bench) ->
     assert bench.d.done_total == 2
 
 
-def test_what_a_client_has_got_already_is_repeated_in_company(bench: Bench) -> None:
+def test_directly_delivered_results_are_repeated_in_a_later_batch(bench: Bench) -> None:
     bench.submit(1, 2)
     assert bench.done(1, 1, status=RETURNED | ANSWERED) == Actions()
     assert bench.d.next_deadline() == bench.now + DEFER_NS

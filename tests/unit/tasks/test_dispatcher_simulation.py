@@ -356,7 +356,7 @@ class World:
 
     # -- what happens -------------------------------------------------------------------------------------------------
     def kill_worker(self, worker: SimulatedWorker) -> None:
-        """And start it again."""
+        """Kill the worker and start it again."""
         if worker.key:
             self.dispatcher.worker_leaving(worker.key, worker.running, self.now)
             self.verdicts.append((self.now + 20 * MS, worker, self.rng.random() < 0.7))

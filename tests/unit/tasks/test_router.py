@@ -1,4 +1,4 @@
-"""Single tasks as the router tells them to people: which function, where, for how long, and what is next."""
+"""The router reports each task's function, worker and running time, and the tasks that are queued next."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the router keeps of tasks that have run, for whoever draws it."""
+"""The router records finished tasks for the timeline."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_progress_by_function(bench: Recorded) -> None:
     assert found["unfinished"] == {"m:f": 5}
 
 
-def test_who_knows_bars_of_an_earlier_recording_gets_all_of_this_one(bench: Recorded) -> None:
+def test_a_cursor_from_an_earlier_recording_gets_all_current_bars(bench: Recorded) -> None:
     bench.submit(1)
     bench.ended((1, RETURNED, LONG))
     known = bench.ask()["next"]

@@ -1,4 +1,4 @@
-"""A runner that knows nothing of tracing runs a task that has a carrier."""
+"""A runner without tracing can run a task that carries a trace context."""
 
 import pytest
 

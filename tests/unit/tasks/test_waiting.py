@@ -1,4 +1,4 @@
-"""Who waits for a task inside a task runs it, if nobody else has begun; anybody else just waits."""
+"""A task that waits for an unstarted task runs it inline. Any other caller just waits."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_outside_of_tasks_nothing_is_claimed() -> None:
     assert (link.claims, link.looks) == (0, 1)
 
 
-def test_inside_a_task_what_nobody_has_begun_is_run_by_who_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_task_runs_an_unstarted_task_that_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "inside", True)
     link = FakeLink(begun=False)
     assert link.future.result() == 8

@@ -1,4 +1,4 @@
-"""What a worker's death means for its tasks: nobody is charged for another's, and nothing runs twice that must not."""
+"""A worker's death is not counted against innocent tasks, and a task that must not run twice is not rerun."""
 
 from __future__ import annotations
 

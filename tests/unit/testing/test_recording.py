@@ -1,4 +1,4 @@
-"""What clients sent and were answered becomes a history that can be judged."""
+"""The plugin records clients' requests and replies as a history that can be checked for linearizability."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a failed test is told."""
+"""The report of a failed test describes what the cluster and its clients did."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rules for a replica's own network: what each does to messages, how long it holds, and what ends it."""
+"""Each network fault rule affects a replica's messages as specified, until it expires or is removed."""
 
 from __future__ import annotations
 

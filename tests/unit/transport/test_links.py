@@ -1,4 +1,4 @@
-"""Links between replicas and the client socket: what does not belong is dropped and counted, nothing ever blocks."""
+"""Replica links and the client socket drop and count invalid messages, and never block."""
 
 from __future__ import annotations
 

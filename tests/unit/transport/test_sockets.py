@@ -1,4 +1,4 @@
-"""ZeroMQ's traps, each with the test that we do not step into it; whole messages, at once or not at all."""
+"""Sockets avoid ZeroMQ's known pitfalls, and send a message either whole and immediately or not at all."""
 
 from __future__ import annotations
 
@@ -231,7 +231,7 @@ def test_wrong_key_times_out_and_is_never_heard(context: zmq.Context[zmq.Socket[
 
 @pytest.mark.shows(mistake="CURVE admits any client that knows the public key")
 def test_half_of_the_key_is_not_enough(context: zmq.Context[zmq.Socket[bytes]]) -> None:
-    """Who knows the public key only gets through CURVE's own handshake; the cluster admits nobody but itself."""
+    """A peer with only the public key passes CURVE's handshake, so the cluster must also check the peer's key."""
     ours, stranger = Security(*zmq.curve_keypair()), Security(*zmq.curve_keypair())
     authentication = serve_authentication(context, ours)
     server = ClientSocket(context, bind="tcp://127.0.0.1:*", security=ours)

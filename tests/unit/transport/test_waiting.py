@@ -1,4 +1,4 @@
-"""How an event loop is woken, and when it spins before it sleeps."""
+"""A wakeup stays readable until it is cleared, and an event loop spins before it sleeps only after short waits."""
 
 from __future__ import annotations
 
