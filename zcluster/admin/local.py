@@ -108,8 +108,8 @@ class LocalCluster(Cluster):
         data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. That one changes
             only the settings that it is given, except that it has workers unless it says `workers=0`. Default: a
             private directory in $ZCLUSTER_HOME or the temporary directory, removed at the end.
-        restore: a backup file to start from. Settings that are not parameters here then default to those of the
-            original cluster.
+        restore: a backup file to start from, or an archive for its latest state. Settings that are not parameters
+            here then default to those of the original cluster.
         settings: any other field of `config.Settings`.
 
     Raises:
@@ -269,10 +269,15 @@ def _create_private(
 def _restore(
     backup: str | os.PathLike[str], name: str, path: Path, given: dict[str, Any], *, ephemeral: bool = False
 ) -> ClusterSpec:
-    """Create a stopped cluster from a backup."""
-    from zcluster.admin.restore import seed_from_backup
+    """Create a stopped cluster from a backup, or from the latest state in an archive."""
+    from zcluster.admin.restore import seed_from_archive, seed_from_backup
+    from zcluster.archive.history import Moment
+    from zcluster.archive.target import as_archive
 
-    spec, _ = seed_from_backup(Path(backup).expanduser().absolute(), name, path, given, ephemeral=ephemeral)
+    if address := as_archive(backup):
+        spec, _ = seed_from_archive(Moment(address), name, path, given, ephemeral=ephemeral)
+    else:
+        spec, _ = seed_from_backup(Path(backup).expanduser().absolute(), name, path, given, ephemeral=ephemeral)
     return spec
 
 

@@ -42,7 +42,7 @@ from zcluster.admin.operations import Progress as Steps
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import Tell, silent
 from zcluster.archive.replay import replayed
-from zcluster.archive.target import archive_address
+from zcluster.archive.target import as_archive
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
@@ -331,7 +331,7 @@ def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) 
 
 
 def _refuse_archive(source: Path) -> None:
-    if address := archive_address(source):
+    if address := as_archive(source):
         archive, program = shlex.quote(hide_secrets(address)), config.program()
         raise InvalidInput(
             f"{archive} is not a backup file. If it is an archive, check it with:\n"

@@ -17,8 +17,9 @@ REQUEST_S: Final = 30.0
 PART_BYTES: Final = 8 << 20
 PARTS_MAX: Final = 10_000
 
+_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _CREDENTIALS: Final = (
-    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
+    _KEYS,
     ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
     ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",),
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
@@ -27,7 +28,7 @@ _CREDENTIALS: Final = (
 _ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _IN_HEADERS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
 _ADDRESS: Final = re.compile(r"s3://(?P<bucket>[A-Za-z0-9][A-Za-z0-9._-]*)(?P<prefix>(/(?!\.+(/|$))[\w.=+-]+)*)/?")
-_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:(?P<port>\d{1,5}))?(/[\w./-]*)?", re.ASCII)
 _REASONS: Final = (
     r"<Code>(\w+)</Code>",
     r"status code: (\d+[A-Za-z ]*)",
@@ -60,11 +61,20 @@ def check_variables(environ: Mapping[str, str]) -> None:
             "AWS_METADATA_ENDPOINT for an instance's role. Profiles in ~/.aws are not read"
         )
     for name in _ENDPOINTS:
-        if name in environ and not _ENDPOINT.fullmatch(environ[name]):
+        found = _ENDPOINT.fullmatch(environ.get(name, ""))
+        if name in environ and (found is None or int(found["port"] or 0) > 65535):
             raise InvalidInput(f"{name} must look like https://HOST[:PORT], without a password; correct or unset it")
     for name in _IN_HEADERS:
         if not re.fullmatch("[!-~]*", environ.get(name, "")):
             raise InvalidInput(f"{name} contains a space, a line break or a character outside ASCII; remove it")
+
+
+def _checked_config(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the endpoint and the keys for obstore, so that it uses exactly those that were checked."""
+    config = {name.lower(): environ[name] for name in _KEYS if environ.get(name)}
+    if endpoints := [environ[name] for name in _ENDPOINTS if name in environ]:
+        config["endpoint"] = endpoints[0]
+    return config
 
 
 class S3Target:
@@ -82,6 +92,7 @@ class S3Target:
             self._store = S3Store(
                 bucket,
                 prefix=prefix or None,
+                config=_checked_config(os.environ),
                 disable_bulk_delete=True,  # some providers lack it
                 client_options={"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)},
                 retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=REQUEST_S / 3)},
@@ -149,7 +160,7 @@ class S3Target:
 
         try:
             yield
-        except (BaseError, OSError) as error:
+        except (BaseError, OSError, NotImplementedError) as error:
             raise StorageError(
                 f"cannot {action} {self.address}/{name}: {_reason(error)}; check the bucket, the credentials, "
                 "AWS_REGION and AWS_ENDPOINT_URL"

@@ -38,10 +38,10 @@ class Target(Protocol):
         """Remove an object, if it exists."""
 
 
-def archive_address(source: str | os.PathLike[str]) -> str | None:
+def as_archive(source: str | os.PathLike[str]) -> str | None:
     """Return the address if the source of a restore is an archive, or None if it is a backup file.
 
-    >>> archive_address(Path("s3://bucket/shop"))
+    >>> as_archive(Path("s3://bucket/shop"))
     's3://bucket/shop'
     """
     text = os.fspath(source)

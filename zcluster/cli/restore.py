@@ -151,9 +151,9 @@ def _source(
 ) -> Path | BinaryIO | Moment:
     """Return the backup to read, or the moment in an archive."""
     from zcluster.archive.history import Moment
-    from zcluster.archive.target import archive_address
+    from zcluster.archive.target import as_archive
 
-    address = None if file == STDIO else archive_address(file)
+    address = None if file == STDIO else as_archive(file)
     if address is None:
         if (at, index, history) != (None, None, None):
             raise click.UsageError(f"--at, --index and --history need an archive, but {file} is no directory or s3://…")
