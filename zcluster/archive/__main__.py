@@ -7,6 +7,7 @@ Its ledgers, and the one base that it is uploading or verifying, lie in the clus
 from __future__ import annotations
 
 import hashlib
+import os
 import secrets
 import shutil
 import signal
@@ -35,6 +36,7 @@ from zcluster.archive.source import Source
 from zcluster.archive.target import Target, open_target
 from zcluster.base.types import MS
 from zcluster.errors import Error, StorageError
+from zcluster.node.observe import log
 from zcluster.platform.clock import monotonic_ns
 from zcluster.system import archive_progress, log_streams
 from zcluster.system.archive_progress import ArchiveProgress
@@ -59,10 +61,13 @@ class LocalHost:
         home = spec.path / ARCHIVER
         self._ledger_path = home / f"{hashlib.sha256(spec.settings.archive.encode()).hexdigest()[:16]}.json"
         self._scratch = home / "scratch"
-        shutil.rmtree(self._scratch, ignore_errors=True)
+        shutil.rmtree(self._scratch, ignore_errors=True)  # of a killed archiver
         home.mkdir(mode=0o700, exist_ok=True)
         self._scratch.mkdir(exist_ok=True)
         config.sync_directory(spec.path)
+
+    def close(self) -> None:
+        shutil.rmtree(self._scratch, ignore_errors=True)
 
     def wall_ms(self) -> int:
         return time.time_ns() // MS
@@ -91,6 +96,7 @@ class LocalHost:
 
     def record(self, event: str, **facts: Any) -> None:
         events.record(self._spec.path, event, process=ARCHIVER, **facts)
+        log(ARCHIVER, ", ".join([event.replace("_", " "), *(f"{name}: {value}" for name, value in facts.items())]))
 
     def start(self, job: Callable[[], T]) -> Future[T]:
         """Run a job in a thread that, unlike those of an executor, does not delay the exit."""
@@ -157,12 +163,12 @@ def main(arguments: list[str]) -> int:
         target, host = open_target(address), LocalHost(spec)
     except (Error, OSError) as error:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
-        sys.stderr.write(f"{error}\n")
+        log(ARCHIVER, str(error))
         return 1
-    with closing(Source(spec)) as source:
+    with closing(host), closing(Source(spec)) as source:
         archiver = Archiver(host, source, target, spec.settings.archive_keep_seconds * 1000, progress)
         return run(archiver, finish_requests)
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    os._exit(main(sys.argv[1:]))  # an upload of a base may still run, which the interpreter's shutdown could crash

@@ -142,6 +142,8 @@ class Archiver:
             self._audit()
         else:
             self._bases = BaseKeeper(self._host, self._writer, self._keep_ms)  # a base under way may be gone too
+            if self._progress.index:
+                self._host.record("archive_damaged", reason=f"{self._target.address} was emptied")
             self._report_nothing_archived()
         self._uploaded_at = self._ledger.running_ms - IDLE_MS
         self._checked_term = 0
@@ -245,7 +247,7 @@ class Archiver:
         if self._ledger.running_ms - self._audited_at >= IDLE_MS:
             self._audit()
             self._writer.save_ledger()
-        if position.term:
+        if position.term and not (self._is_finishing and self._is_restorable()):
             self._bases.step(f"{zcluster.__version__} {position.version}")
 
     def _audit(self) -> None:

@@ -318,7 +318,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "archive_base": lambda e: f"archived a base at entry {e['index']:,} ({e['code']})",
     "archive_gap": lambda e: f"GAP in the archive: the entries after {e['after']:,} left the log before their upload",
     "archive_trimmed": lambda e: f"the archive now begins at entry {e['index']:,}",
-    "archive_damaged": lambda e: f"a base in the archive is DAMAGED: {e['reason']}",
+    "archive_damaged": lambda e: f"the archive is DAMAGED: {e['reason']}",
     "archive_failed": lambda e: f"cannot archive, and will try again: {e['reason']}",
     "archive_resumed": lambda e: "archiving works again",
     "restored": lambda e: (

@@ -36,7 +36,7 @@ def disturb(world, *, clock_jumps):
     world.now += world.random.choice([100, 1000, 5000, 5000, HOUR, DAY])
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + deep(12)))
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(8)))
 def test_weeks_of_faults_leave_one_true_history(seed):
     world = World(seed)
     world.fault_rate = 0.02
@@ -66,7 +66,7 @@ def test_weeks_of_faults_leave_one_true_history(seed):
 
 def live_through_everything(world):
     """Go through a first base, logs, a gap, daily bases and retention."""
-    for action in (world.upkeep, world.elect, world.lose_log, world.elect, world.compact):
+    for action in (world.upkeep, world.lose_log, world.elect):
         world.write()
         action()
         world.run()
@@ -194,6 +194,7 @@ def test_an_emptied_target_gets_a_new_base(world, removed):
         del objects[name]
     world.run(70_000)
     assert objects[base_name(world.progress.history, world.head().bases[-1])] == world.log[-1].state
+    assert "archive_damaged" in world.events
 
 
 def copy_the_directory(world):

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
-from tests.unit.storage.stores import IDENTITY, ROOT, SEGMENT, Node, entry, new_node, segments
-from zcluster.base.types import KIND_CONFIG, PAXOS, Entry, Identity, StoredEntry, WriteBatch
+from tests.unit.storage.stores import IDENTITY, ROOT, SEGMENT, Node, entry, meta, new_node, segments
+from zcluster.base.types import KIND_CONFIG, NEVER, PAXOS, RAFT, Entry, Identity, StoredEntry, WriteBatch
 from zcluster.errors import Corrupt, StorageError
 from zcluster.storage import wal
-from zcluster.storage.recover import Store, open_store
+from zcluster.storage.recover import Replay, Store, open_store
 from zcluster.storage.writer import InlineWriter
 
 
@@ -49,6 +49,30 @@ def test_any_range_is_read_with_the_last_record_of_each_index(restart: bool) -> 
     reader = (reopen(disk, 0) if restart else node.store).log_reader
     for first, stop in [(1, 2), (1, 61), (25, 35), (60, 61)]:
         assert reader.read(first, stop) == expected[first - 1 : stop - 1]
+
+
+def test_a_range_is_cut_by_its_size() -> None:
+    reader = long_log(FaultyDisk()).store.log_reader
+    assert 10 < reader.stop_after(10, 1) < reader.stop_after(10, 2000) < 40
+    assert reader.stop_after(95, 2000) == NEVER
+
+
+@pytest.mark.parametrize(
+    ("engine", "epochs", "chosen", "installed", "expected"),
+    [
+        pytest.param(RAFT, [1, 1, 2, 2], 0, None, 1, id="log matching"),
+        pytest.param(RAFT, [1, 1, 1, 1], 0, None, 5, id="another last entry"),
+        pytest.param(RAFT, [1, 1, 2], 0, None, 5, id="short log"),
+        pytest.param(PAXOS, [1, 1, 2, 2], 2, None, 1, id="seen chosen"),
+        pytest.param(PAXOS, [1, 1, 2, 2], 1, None, 3, id="only accepted"),
+        pytest.param(PAXOS, [1, 1, 2, 2], 4, (4, 2), 3, id="received checkpoint"),
+    ],
+)
+def test_entries_behind_a_checkpoint_are_final_only_with_proof(engine, epochs, chosen, installed, expected) -> None:
+    replay = Replay()
+    replay.entries = {index: entry(index, epoch) for index, epoch in enumerate(epochs, 1)}
+    replay.chosen, replay.installed = chosen, installed
+    assert replay.final_from(meta(4, 2), engine) == expected
 
 
 def test_damaged_frame_is_an_error() -> None:
