@@ -82,6 +82,8 @@ DESCRIPTORS_MAX: Final = 512
 """A program with this many open files, half of the usual limit, spends none on datagrams."""
 MESSAGES_PER_TURN: Final = 512
 """The most messages read from one socket before the others get a turn."""
+EVENTS_MAX: Final = 32
+"""Events in one poll. Room for them is allocated on each call."""
 DRIVER_CHECK_NS: Final = 50 * 10**6
 """The background thread checks whether a caller is still driving after this long, or at the next deadline."""
 _SLEEP_S_MAX: Final = 3600.0
@@ -615,9 +617,8 @@ class Channel:
         if self._watchers.pop(descriptor, None) is not None and not self.closed:
             self._inner.unregister(descriptor)
 
-    @shielded
     def send(self, key: int, parts: Sequence[Part]) -> bool:
-        """Send one message to `key` without blocking. Needs the lock.
+        """Send one message to `key` without blocking. Needs the lock, and hence a shielded caller.
 
         Returns:
             False if nothing was sent, because the key is not connected, its queue is full, or the channel is closed or
@@ -779,7 +780,7 @@ class Channel:
             elif self._quick is not None and self._quick():
                 ready = _sleep(self._spin.poll, self._inner, min(until - now, _SLEEP_NS_MAX), now)
             else:
-                ready = _sleep(self._inner.poll, _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9)
+                ready = _sleep(self._inner.poll, _SLEEP_S_MAX if until >= NEVER else (until - now) / 1e9, EVENTS_MAX)
             if not ready:
                 self._until = 0  # a deadline, or more to do
 
@@ -827,10 +828,11 @@ class Channel:
     def _receive(self, key: int) -> None:
         sockets = self._sockets
         batch = sockets.receive(key)
-        if batch:
+        if len(batch) == 1:
+            self._on_message(key, batch[0], monotonic_ns())
+        elif batch:
             socket, now = sockets.get(key), monotonic_ns()
-            self._on_message(key, batch[0], now)
-            for message in batch[1:]:
+            for message in batch:
                 if sockets.get(key) is not socket:
                     return  # a callback closed it
                 self._on_message(key, message, now)

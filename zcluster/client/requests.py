@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, NamedTuple
 from zcluster.base import wire
 from zcluster.base.backoff import backoff
 from zcluster.base.operations import TABLE
-from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
+from zcluster.base.types import MS, NEVER, NO_REPLICA, SECOND, Nanoseconds, ReplicaId
 from zcluster.base.wire import BOUND_MS_MAX
 from zcluster.errors import Busy, Error, InvalidInput, WrongType
 
@@ -31,7 +31,7 @@ Ops = list[Op]
 
 OP_BYTES: Final = 16
 """The approximate size of an encoded operation without its key and values."""
-TIMEOUT_S_MAX: Final = 1e9
+TIMEOUT_S_MAX: Final = 10**9
 _NUMBERS: Final = (int, float)
 
 QUEUE_OPS_MAX: Final = 500_000
@@ -117,6 +117,8 @@ def timeout_ns(timeout: float) -> Nanoseconds:
     Raises:
         InvalidInput: The timeout is not a number above 0.
     """
+    if type(timeout) is int and 0 < timeout < TIMEOUT_S_MAX:  # as the defaults are
+        return timeout * SECOND
     if type(timeout) is bool or not isinstance(timeout, _NUMBERS) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
     return math.ceil((timeout if timeout < TIMEOUT_S_MAX else TIMEOUT_S_MAX) * 1e9)
@@ -157,14 +159,14 @@ class Batch:
     __slots__ = ("deadlines", "first_deadline", "ops", "pipeline", "sizes", "tokens")
 
     def __init__(
-        self, ops: Ops, tokens: list[Any], deadlines: list[Nanoseconds], sizes: list[int], pipeline: bool
+        self, ops: Ops, tokens: list[Any], deadlines: list[Nanoseconds], sizes: list[int], pipeline: bool = False
     ) -> None:
         self.ops = ops
         self.tokens = tokens
         self.deadlines = deadlines
         self.sizes = sizes
         self.pipeline = pipeline
-        self.first_deadline = min(deadlines)
+        self.first_deadline = deadlines[0] if len(deadlines) == 1 else min(deadlines)
 
     def expire(self, now: Nanoseconds) -> list[Any]:
         """Return the tokens whose deadline has passed, and replace them by GONE."""
@@ -189,7 +191,6 @@ class Batch:
             [self.tokens[i] for i in places],
             [self.deadlines[i] for i in places],
             [self.sizes[i] for i in places],
-            pipeline=False,
         )
 
     def waiting(self) -> list[Any]:
@@ -408,7 +409,7 @@ class RequestQueue:
         assert self.count
         ops_max, bytes_max = self._limits.frame_ops, self._limits.frame_bytes
         if not self._pipelines and self.count <= ops_max and self.size_bytes <= bytes_max:
-            batch = Batch(self._ops, self._tokens, self._deadlines, self._sizes, pipeline=False)
+            batch = Batch(self._ops, self._tokens, self._deadlines, self._sizes)
             self._ops, self._tokens, self._deadlines, self._sizes = [], [], [], []
             self.count = self.size_bytes = 0
             self.first_deadline = NEVER
@@ -433,7 +434,7 @@ class RequestQueue:
                     break
                 count += 1
         cut = slice(0, count)
-        batch = Batch(self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut], pipeline=False)
+        batch = Batch(self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut])
         del self._ops[cut], self._tokens[cut], self._deadlines[cut], self._sizes[cut]
         return batch
 
@@ -460,6 +461,16 @@ class RequestQueue:
         self._recount()
 
     # -- out of time --------------------------------------------------------------------------------------------------
+    def next_deadline(self) -> Nanoseconds:
+        """Return the time of this queue's next timeout or resend, or NEVER."""
+        first = self.first_deadline
+        for request in self.in_flight:
+            if request.retry_at < first:
+                first = request.retry_at
+            if request.batch is not None and request.batch.first_deadline < first:
+                first = request.batch.first_deadline
+        return first
+
     def expire(self, now: Nanoseconds) -> list[Any]:
         """Remove the waiting operations whose deadline has passed. Return their tokens, single ones first."""
         if self.first_deadline > now:
@@ -524,15 +535,14 @@ class RequestQueues:
 
     def next_deadline(self) -> Nanoseconds:
         """Return the time of the next timeout or resend, or NEVER."""
-        first = NEVER if self.registration is None else self.registration.retry_at
-        for queue in (self.writes, *self.reads.values()):
-            if queue.first_deadline < first:
-                first = queue.first_deadline
-            for request in queue.in_flight:
-                if request.retry_at < first:
-                    first = request.retry_at
-                if request.batch is not None and request.batch.first_deadline < first:
-                    first = request.batch.first_deadline
+        first = self.writes.next_deadline()
+        if self.registration is not None:
+            first = min(first, self.registration.retry_at)
+        if self.reads:
+            for queue in self.reads.values():
+                due = queue.next_deadline()
+                if due < first:
+                    first = due
         return first
 
     def remove(self, request: InFlightRequest) -> None:

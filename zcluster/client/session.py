@@ -51,7 +51,6 @@ from zcluster.client.requests import (
     InFlightRequest,
     Op,
     Ops,
-    RequestQueue,
     RequestQueues,
     ScanLost,
     first_version,
@@ -159,9 +158,11 @@ class SessionIds:
             self.session = NO_SESSION
             self.nonce = self._new_nonce()
 
-    def floor(self, unanswered: Iterable[int]) -> int | None:
+    def floor(self, unanswered: Collection[int]) -> int | None:
         """Return the next frame's floor given this session's unanswered ids, or None if the window is full."""
-        floor = min(unanswered, default=self._next_id)
+        if not unanswered:
+            return self._next_id
+        floor = min(unanswered)
         if self._next_id - floor >= WINDOW:
             return None
         return floor
@@ -213,7 +214,7 @@ class Nodes:
 
     def are_missing(self) -> bool:
         """Whether the driver should reread the cluster's membership."""
-        return bool(self.strangers) or self.searching
+        return self.searching or len(self.strangers) > 0
 
     def add(self, replica: ReplicaId) -> None:
         """Add a node."""
@@ -456,9 +457,8 @@ class ClientSession:
                 self._register(now)
             elif now >= self._hold_until:
                 self._send_writes(now)
-        for group, queue in self._reads.items():
-            if queue.count:
-                self._send_reads(group, queue, now)
+        if self._reads:
+            self._send_reads(now)
         first = self._queues.next_deadline()
         if self._hold_until and self._writes.may_start() and self._ids.session:
             first = min(first, self._hold_until)
@@ -527,10 +527,11 @@ class ClientSession:
             request.session, request.frame_id = session, frame_id
             self._dispatch(request, now)
 
-    def _send_reads(self, group: tuple[int, int], queue: RequestQueue, now: Nanoseconds) -> None:
-        while queue.may_start():
-            batch = queue.take()
-            self._dispatch(queue.start(_encode((*group, batch.ops)), batch), now)
+    def _send_reads(self, now: Nanoseconds) -> None:
+        for group, queue in self._reads.items():
+            while queue.count and queue.may_start():
+                batch = queue.take()
+                self._dispatch(queue.start(_encode((*group, batch.ops)), batch), now)
 
     def _dispatch(self, request: InFlightRequest, now: Nanoseconds) -> None:
         """Send the next attempt of a request, if there is a node to send it to."""
@@ -555,7 +556,8 @@ class ClientSession:
 
     def _drop(self, request: InFlightRequest) -> None:
         """Forget a request. A late answer is ignored."""
-        self._attempts.drop(request)
+        if request.attempts:
+            self._attempts.drop(request)
         self._queues.remove(request)
 
     # -- what the sockets know ----------------------------------------------------------------------------------------
@@ -899,6 +901,8 @@ def outcome(
         if tokens[0] is GONE:  # the caller has timed out
             return [], None
         return [(tokens[0], done)], None
+    if len(values) == 1 and type(values[0]) is not list and tokens[0] is not GONE:  # a lone caller's plain result
+        return [(tokens[0], values[0])], None
     if list not in map(type, values) and GONE not in tokens:  # no errors: nearly always
         return list(zip(tokens, values, strict=True)), None
     results: list[tuple[Any, Any]] = []

@@ -39,8 +39,9 @@ UNREAD_BYTES: Final = 2 << 20
 """The size of the send buffer. Datagrams count against it until they are read, and the default holds only three large
 ones. The system may grant less (net.core.wmem_max); a sender with a full buffer falls back to its connection."""
 KEEP_ORDER: Final[Nanoseconds] = 20 * MS
-"""After a message had to take the connection, later ones take it too for this long, so that they do not overtake it."""
-PROMPT: Final[Nanoseconds] = 5 * MS
+"""After a message had to take the connection, later ones take it too for this long, so that they do not overtake it.
+The result of the last such message ends this time early: the server has then read all of them."""
+PROMPT: Final[Nanoseconds] = 50 * MS
 """An answer that is read this soon after its request has not waited for a stalled client."""
 DIRECT: Final = ".direct"
 """The suffix that turns the endpoint of a ZeroMQ socket into that of its datagram socket."""
@@ -50,6 +51,8 @@ ACCEPTED: Final = wire.pack_head(wire.RESULT, OFFER)
 _NAME: Final = re.compile(rb"[0-9a-f]{16}")
 BINDING_S: Final = 1.0
 """A socket file that is younger than this may belong to a `bind` that has not returned yet."""
+_HEAD: Final = slice(wire.HEAD_BYTES)
+_BODY: Final = slice(wire.HEAD_BYTES, None)
 _NUMBER: Final = slice(1, wire.HEAD_BYTES)
 _SCHEME: Final = "ipc://"
 
@@ -127,6 +130,10 @@ def _client_path(server: str, name: str) -> str:
     return f"{os.path.dirname(server)}/client-{name}"
 
 
+def _result_head(request_head: bytes | bytearray | memoryview) -> bytes:
+    return bytes([wire.RESULT]) + request_head[_NUMBER]
+
+
 class DatagramLink(DatagramReceiver):
     """A client's datagram socket, connected to one server: it receives from no other sender.
 
@@ -144,6 +151,7 @@ class DatagramLink(DatagramReceiver):
         self._name = os.urandom(8).hex()
         self.accepted = False
         self._keep_until: Nanoseconds = 0
+        self._keep_until_head = b""  # the head of the result that ends that time
         self._latest_number = b""  # the request number of the last datagram, as in its head
         self._prompt_until: Nanoseconds = 0
         super().__init__(_client_path(path, self._name))
@@ -161,8 +169,12 @@ class DatagramLink(DatagramReceiver):
     def send(self, parts: Sequence[bytes | bytearray | memoryview]) -> bool | None:
         """Return True if the message was sent, False if it must take the connection, None if the server is gone."""
         now = monotonic_ns()
-        if sum(map(len, parts)) <= SMALL_BYTES_MAX:
+        size_bytes = 0
+        for part in parts:
+            size_bytes += len(part)
+        if size_bytes <= SMALL_BYTES_MAX:
             if now < self._keep_until:
+                self._keep_until_head = _result_head(parts[0])
                 return False
             try:
                 self._socket.send(message := b"".join(parts))
@@ -174,6 +186,7 @@ class DatagramLink(DatagramReceiver):
                 if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):  # how macOS says that there is no room
                     return None
         self._keep_until = now + KEEP_ORDER
+        self._keep_until_head = _result_head(parts[0])
         return False
 
     def receive_answers(self, limit: int) -> list[list[bytes]]:
@@ -186,7 +199,9 @@ class DatagramLink(DatagramReceiver):
         """
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:
-            messages.append([message[: wire.HEAD_BYTES], message[wire.HEAD_BYTES :]])
+            messages.append([message[_HEAD], message[_BODY]])
+            if self._keep_until and message[_HEAD] == self._keep_until_head:
+                self._keep_until = 0
             if message[_NUMBER] == self._latest_number and monotonic_ns() < self._prompt_until:
                 break
         return messages

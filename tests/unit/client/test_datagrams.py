@@ -187,3 +187,17 @@ def test_only_a_prompt_answer_to_the_latest_request_leaves_messages_for_the_next
     while len(heard) < len(answers):
         heard += world.hear()
     assert heard == answers
+
+
+@pytest.mark.parametrize(("answered", "datagrams"), [(2, 0), (1, 1)])
+def test_datagrams_resume_at_the_result_of_the_last_request_that_took_the_connection(
+    world: World, monkeypatch: pytest.MonkeyPatch, answered: int, datagrams: int
+) -> None:
+    monkeypatch.setattr("zcluster.transport.datagrams.KEEP_ORDER", 1 << 60)
+    world.ask(LARGE)
+    client, *_ = world.ask(SMALL)
+    world.node.send(client, wire.pack_head(wire.RESULT, answered), b"answer")
+    while not world.hear():
+        pass
+    assert world.client.send(KEY, SMALL)
+    assert len(world.node.receive_datagrams(10)) == datagrams
