@@ -241,6 +241,7 @@ def test_a_forked_child_is_a_member_of_its_own(client):
                 os._exit(0)
         os.waitpid(child, 0)
         batch.commit()
+        assert group.lag() == 0
 
 
 def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_killed(cluster, client):

@@ -292,9 +292,11 @@ def test_transfer_is_given_up_after_election_timeout(new_solo: NewSolo) -> None:
     solo.lead()
     solo.propose()
     solo.core.transfer_leadership(3, solo.now)
+    assert solo.core.status().transfer_to == 3
     for _ in range(12):
         solo.wait(50 * MS)
         solo.confirm(2, 0)
+    assert not solo.core.status().transfer_to
     solo.propose()
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import closing
 from typing import cast
 
 import pytest
 
-from zcluster.platform import Poller, Wakeup
+from zcluster.platform import Poller, Wakeup, portable, readable
 from zcluster.transport.waiting import SOON_NS, AdaptiveSpin
 
 READY = [(3, 1)]
@@ -15,7 +17,7 @@ WAIT_NS = 1_000
 
 
 class Epoll:
-    """Answers as told, and notes the time-outs (seconds) it was asked with. A sleep of `sleep_ns` is pretended."""
+    """A fake poller that records its timeouts, in seconds. A blocking poll advances the clock by `sleep_ns`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.spinning: list[tuple[int, int]] = []
@@ -64,11 +66,30 @@ def test_single_processor_never_spins(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not ask(spin, epoll)
 
 
-def test_wakeup_is_cleared_once() -> None:
-    wakeup = Wakeup()
+@pytest.fixture(params=[Wakeup, portable.Wakeup], ids=["default", "portable"])
+def wakeup(request: pytest.FixtureRequest) -> Iterator[Wakeup]:
+    with closing(request.param()) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("method", ["clear", "wait"])
+def test_wakeup_is_cleared_once(wakeup: Wakeup, method: str) -> None:
+    """One call undoes several calls of `set`."""
+    assert not readable(wakeup.fd)
     for _ in range(3):
         wakeup.set()
-    wakeup.wait()
+    assert readable(wakeup.fd)
+    getattr(wakeup, method)()
+    assert not readable(wakeup.fd)
+
+
+def test_clearing_an_unset_wakeup_does_not_swallow_the_next_set(wakeup: Wakeup) -> None:
     wakeup.clear()
+    wakeup.set()
+    assert readable(wakeup.fd)
+
+
+def test_closed_wakeup_ignores_set(wakeup: Wakeup) -> None:
     wakeup.close()
-    wakeup.set()  # after the end: nobody to wake, no error
+    wakeup.set()
+    assert wakeup.fd == -1
