@@ -1,4 +1,4 @@
-"""The short cut of a client that asks often: datagrams beside its connection, which is there for all else."""
+"""A busy client sends requests as datagrams where it can, and uses its connection otherwise."""
 
 from __future__ import annotations
 
