@@ -35,6 +35,7 @@ nav: # in the order of docs/README.md
   - Running a cluster:
       - docs/command-line.md
       - docs/operations.md
+      - docs/archive.md
       - docs/moving.md
       - docs/several-hosts.md
       - docs/metrics.md

@@ -15,6 +15,7 @@ import pytest
 
 import zcluster
 from tests.reference_page import SLOW_FIELDS, Fields
+from tests.unit.archive.recorder import Recorder
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +46,7 @@ verify
 backup a.zb
 -c copy restore a.zb -n 1
 -c copy down --purge
+archive archive --verify
 slow n2 5ms --for 1m
 flaky n2 1%
 partition n1 n2,n3
@@ -191,6 +193,7 @@ def lacking(command: str, shell: subprocess.Popen[str]) -> set[str]:
 def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "wrong.jsonl").write_text(WRONG.lstrip())
+    Recorder(tmp_path / "archive").base()
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
         assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()

@@ -1,0 +1,49 @@
+"""Clusters made from archives: the stored sample of each format, and the manual's drill."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.e2e.manual.pages import ROOT, blocks, paste
+from zcluster.archive.format import ARCHIVE_FORMAT
+
+pytestmark = pytest.mark.slow
+
+ZCLUSTER = [sys.executable, "-m", "zcluster"]
+RECORDS = [b"%03d" % number * 300 for number in range(100)]
+BEFORE_THE_DELETION = {1: "2026-12-28T13:34:02+01:00"}
+"""For each format, a time in its sample after which the invoices were deleted and ten records were trimmed."""
+
+
+@pytest.mark.parametrize("number", range(1, ARCHIVE_FORMAT + 1))
+def test_a_stored_archive_opens_whole(number: int, tmp_path: Path) -> None:
+    subprocess.run(["tar", "xf", ROOT / f"tests/data/archive-format-{number}.tar.gz", "-C", tmp_path], check=True)
+    archive = tmp_path / "archive"
+    before = {path: path.stat().st_mtime_ns for path in archive.rglob("*")}
+    try:
+        subprocess.run([*ZCLUSTER, "restore", archive, "--at", BEFORE_THE_DELETION[number]], check=True)
+        with zcluster.connect() as client:
+            assert [client.kv.get(f"invoice/{invoice}") for invoice in range(3)] == [b"paid"] * 3
+            assert 86_000 < client.kv.ttl("session") <= 86_400
+            assert [record.value for record in client.stream("orders").read(0)] == RECORDS
+    finally:
+        subprocess.run([*ZCLUSTER, "--yes", "down", "--all", "--purge"], check=True)
+    with zcluster.LocalCluster(nodes=1, workers=0, restore=archive) as latest, latest.connect() as client:
+        assert not client.kv.list("invoice/")
+        assert [record.value for record in client.stream("orders").read()] == RECORDS[10:]
+        assert [job.info().state for job in client.jobs.list()] == ["waiting"]
+    assert {path: path.stat().st_mtime_ns for path in archive.rglob("*")} == before
+
+
+def test_the_drill_brings_a_deleted_key_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    (tmp_path / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")
+    output, failed = paste(blocks("docs/archive.md", "sh"), tmp_path)
+    assert failed == [], output
+    assert "\npaid" in output
