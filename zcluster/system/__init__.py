@@ -25,6 +25,8 @@
     shared_data  the addresses of etcd and NATS, after `up --kv`
     setting_changes, settings_watch
                  how each setting of an existing cluster changes; following those changes
+    archive_progress
+                 the file in which the archiver reports how far it has come
     receipt_ledger
                  the room that gateways have reserved for receipts
 
