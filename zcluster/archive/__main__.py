@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from zcluster import config, events
+from zcluster import config, events, platform
 from zcluster.admin import redeploy
 from zcluster.admin.access import Access
 from zcluster.admin.backup import backup
@@ -165,6 +165,7 @@ def main(arguments: list[str]) -> int:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
         log(ARCHIVER, str(error))
         return 1
+    platform.trim_heap(keep_buffers=True)
     with closing(host), closing(Source(spec)) as source:
         archiver = Archiver(host, source, target, spec.settings.archive_keep_seconds * 1000, progress)
         return run(archiver, finish_requests)

@@ -33,8 +33,8 @@ IDLE_MS: Final = 60_000
 """After this long without a write, the head's time is renewed only at this interval."""
 PAUSE_MS: Final = 1000
 SHORT_PAUSE_MS: Final = 100
-BUSY_BYTES: Final = 256 << 10
-"""A step that fetches this much is followed by a short pause, so that the entries still come from memory."""
+STEP_BYTES: Final = 2 << 20
+"""Under load, the pause shrinks until a step fetches about this much, which a replica still has in memory."""
 SETUPS_MAX: Final = 100
 
 
@@ -82,10 +82,11 @@ class Archiver:
     def step(self) -> int:
         """Do what is due, and return the milliseconds until the next step."""
         now = self._host.monotonic_ms()
-        self._ledger.running_ms += now - self._stepped_at
+        elapsed_ms = now - self._stepped_at
+        self._ledger.running_ms += elapsed_ms
         self._stepped_at = now
         try:
-            return self._advance()
+            return self._advance(elapsed_ms)
         except OtherHistory as reason:
             self._begin_history(f"{self._ledger.history} cannot be continued: {reason}")
             return SHORT_PAUSE_MS
@@ -95,7 +96,7 @@ class Archiver:
             self._report(replace(self._progress, error=str(error)))
             return PAUSE_MS
 
-    def _advance(self) -> int:
+    def _advance(self, elapsed_ms: int) -> int:
         self._note_setup()
         if not self._is_resumed:
             self._resume()
@@ -116,8 +117,9 @@ class Archiver:
         self._failures = 0 if position.term else self._failures + 1
         if self._is_finishing and is_complete and position.is_settled:
             self.is_finished = self._is_restorable()
-        is_hurried = self._is_finishing or self._bases.is_busy or not is_complete or fetched_bytes >= BUSY_BYTES
-        return SHORT_PAUSE_MS if is_hurried and position.term else PAUSE_MS
+        if position.term and (self._is_finishing or self._bases.is_busy or not is_complete):
+            return SHORT_PAUSE_MS
+        return min(PAUSE_MS, max(SHORT_PAUSE_MS, elapsed_ms * STEP_BYTES // (fetched_bytes + 1)))
 
     # -- histories and chains -----------------------------------------------------------------------------------------
     def _begin_history(self, reason: str) -> None:
