@@ -7,6 +7,7 @@
 
     replica             consensus, the machine and waiting requests; pure, so the simulator runs it too
       requests          the requests of clients, and the queues in which they wait
+      gathering         when a leader waits for more frames before it proposes an entry
       duty              `LeaderDuty`: a leader's work for a service; `kv` holds the store's duties
       snapshots         checkpoints and digests of a frozen state
       handover          when a leader gives its leadership away

@@ -50,6 +50,7 @@ from zcluster.machines.api import Machine, Snapshot, next_log_time
 from zcluster.machines.service import Unfinished
 from zcluster.node.duty import LeaderDuty, Stage
 from zcluster.node.files.effects import FileRead, UnwrittenFiles
+from zcluster.node.gathering import Gathering
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.requests import (
     Backlog,
@@ -367,6 +368,7 @@ class Replica:
         applied, checkpoints, digests, duties, unwritten: For the loop to read, not to change.
         captured_files: The files that the checkpoint in progress names.
         disk_is_low: See `ReplicaView`. The loop keeps this up to date.
+        gathering: Holds no frames, unless the loop replaces it before the first turn with one that sees the run queue.
         versions: The newest cluster version that each peer reports knowing. The loop keeps this up to date.
     """
 
@@ -421,6 +423,7 @@ class Replica:
         self._unfinished = False  # the first of them is applied in part
         self._apply_at: Nanoseconds = 0  # not before
         self._backlog = Backlog()
+        self.gathering = Gathering()
         self._proposals = Proposals()
         self._reads = Reads()
         self._changes: list[tuple[Waiter, MembershipRequest]] = []  # asked for, to be proposed in this turn
@@ -447,6 +450,7 @@ class Replica:
     def client_message(self, client: bytes, kind: int, request: int, body: bytes, now: Nanoseconds) -> None:
         """Take one request. It gets an answer unless it is lost with a leader, in which case the client retries."""
         waiter = client, request
+        self.gathering.returned(client)
         if self._apply_at:
             self._apply()
         try:
@@ -612,7 +616,7 @@ class Replica:
         if self._reads.deferred:
             return 0
         apply_at = self._apply_at if self._committed and not self._awaits_files() else NEVER
-        due = min(self.core.next_deadline(), self.checkpoints.due, apply_at)
+        due = min(self.core.next_deadline(), self.checkpoints.due, apply_at, self.gathering.pause_ends)
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
             for duty in self.duties:
@@ -687,7 +691,12 @@ class Replica:
     def _propose(self, now: Nanoseconds, wall_ms: int) -> bool:
         """Propose the waiting frames as one entry. Return whether there may be room for another."""
         if not self.core.is_leader:
-            self._redirect(self._backlog.clear())
+            self._refuse_backlog(NotLeader(self.core.leader, self.core.term))
+            return False
+        if self.refuses_writes:  # the archiver may have seen the end of the log while these frames waited
+            self._refuse_backlog(Busy("the cluster is stopping"))
+            return False
+        if self.gathering.holds(len(self._backlog.frames), self._backlog.size_bytes, now):
             return False
         for duty in self.duties:
             if duty.holds_writes:
@@ -697,15 +706,23 @@ class Replica:
         if self._proposals.window_full(self.core.term, self.applied.index):
             return False
         frames, waiting = self._backlog.take()
+        if not self._backlog.frames:
+            self.gathering.reset()
         payload = wire.encode_payload(0, wall_ms, frames)
         try:
             index, term = self.core.propose(payload, now)
         except (NotLeader, Busy) as error:
-            for waiter in waiting + self._backlog.clear():
+            for waiter in waiting:
                 self._out.refuse(waiter, error)
+            self._refuse_backlog(error)
             return False
         self._proposals.add_frames(index, term, payload, waiting)
         return True
+
+    def _refuse_backlog(self, error: NotLeader | Busy) -> None:
+        self.gathering.reset()
+        for waiter in self._backlog.clear():
+            self._out.refuse(waiter, error)
 
     def _raise_version(self, now: Nanoseconds, wall_ms: int) -> None:
         """Propose a newer cluster version once every member knows it."""
@@ -861,6 +878,7 @@ class Replica:
             for waiter in proposal.waiting:
                 self._out.reply(waiter, wire.RESULT, encode_configuration(self.applied.configuration))
         else:
+            self.gathering.answered(proposal.waiting, self.now)
             for waiter, body in zip(proposal.waiting, results, strict=True):
                 self._out.reply(waiter, wire.RESULT, body)
 

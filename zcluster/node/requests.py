@@ -96,6 +96,10 @@ class Backlog:
     def full(self) -> bool:
         return len(self.frames) >= BACKLOG_FRAMES_MAX or self._bytes > BACKLOG_BYTES_MAX
 
+    @property
+    def size_bytes(self) -> int:
+        return self._bytes
+
     def add(self, waiter: Waiter, frame: bytes) -> None:
         self.frames.append(frame)
         self._waiting.append(waiter)

@@ -25,7 +25,7 @@ import msgspec
 from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.owned_files import FileChanges, OwnedFile
-from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
+from zcluster.base.types import MS, NEVER, SECOND, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 from zcluster.cached_reads.writer import TableWriter
 from zcluster.config import SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, Load
@@ -37,6 +37,7 @@ from zcluster.node.disk_thread import DiskThread
 from zcluster.node.files.effects import FileRead
 from zcluster.node.files.fetch import FileRequest
 from zcluster.node.files.keeper import NodeFiles
+from zcluster.node.gathering import Gathering
 from zcluster.node.log_export import LogExport
 from zcluster.node.meter import Meter
 from zcluster.node.observe import EventRecorder, describe_log, describe_node, log
@@ -46,6 +47,7 @@ from zcluster.node.requests import decode_number
 from zcluster.node.snapshots import REST, SnapshotPump
 from zcluster.node.watchdog import StallWatchdog
 from zcluster.platform import Wakeup
+from zcluster.platform.run_queue import RunQueue
 from zcluster.storage.checkpoint import BackgroundCheckpoint, prune
 from zcluster.storage.disk import Disk
 from zcluster.storage.files import FileDirectory
@@ -94,8 +96,10 @@ class Poller:
         self._inboxes: list[Inbox] = []
         self._spin = AdaptiveSpin()
 
-    def poll(self, due: Nanoseconds, *, spin: bool = False) -> tuple[Collection[int], Nanoseconds]:
+    def poll(self, due: Nanoseconds, *, spin: bool = False, pause: bool = False) -> tuple[Collection[int], Nanoseconds]:
         """Wait until a descriptor is readable, but no longer than `due`. With `spin`, poll briefly before sleeping.
+
+        With `pause`, sleep until `due` whatever arrives, which leaves the processor to the senders.
 
         Return the readable descriptors, and how late the wake-up was if that exceeds LATE, or else 0.
         """
@@ -103,6 +107,9 @@ class Poller:
             self._update()
         began = time.monotonic_ns()
         timeout_ms = 0 if due <= began else min(-((began - due) // MS), LONGEST_MS)
+        if pause and timeout_ms:
+            time.sleep((due - began) / SECOND)
+            timeout_ms = 0
         ready: dict[int, int] = {}
         for inbox in self._inboxes:
             if inbox.used and inbox.is_unread():
@@ -163,6 +170,8 @@ class Server:
         self._started = monotonic()
         self.replica = make_replica(self._deaths.verify, self._name_of, self._started)
         self.replica.publish_to(TableWriter(spec, node, partial(log, node)).column)
+        self._run_queue = RunQueue()
+        self.replica.gathering = Gathering(self._run_queue.length)
         self._file_threads = DiskThread("zcluster-files", wakeup.set), DiskThread("zcluster-file-reader", wakeup.set)
         directory = FileDirectory(disk, store.directory)
         self._files = NodeFiles(self.replica, directory, store.checkpoints, self, *self._file_threads)
@@ -293,8 +302,9 @@ class Server:
         busy = self._snapshots.pump(hurry=self._stopping, spread=not replica.checkpoints.awaited)
         replica_due = replica.next_deadline()
         due = 0 if busy else min(replica_due, self._next_deadline(), until)
+        is_gathering = replica.gathering.pause_ends < NEVER
         is_alone = len(replica.applied.configuration.voters) == 1  # otherwise the peers need the processor
-        ready, overslept = self._poller.poll(due, spin=is_alone)
+        ready, overslept = self._poller.poll(due, spin=is_alone, pause=is_gathering)
         peer_messages, requests = self._receive(ready) if ready else ((), ())
         now = monotonic()
         if self._faults.active:
@@ -665,6 +675,7 @@ class Server:
         self._connections.close()
         self._deaths.close()
         self._events.close()
+        self._run_queue.close()
         self._store.close()
         self._poller.close()
 

@@ -11,6 +11,7 @@ Imported by name:
     clock       the monotonic clock, which no test of the program can freeze
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
+    run_queue   how many threads wait for a processor; none where the system does not tell
     trials      one short use of each facility, for `zcluster doctor`
     pages       detection of writes to memory; none where the kernel cannot do it
 

@@ -22,6 +22,7 @@ from zcluster.config import FORMAT, Settings
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
+from zcluster.node.gathering import Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.sim.checkers.applied import WatchedMachine
 from zcluster.sim.checkers.files import check_started
@@ -35,6 +36,8 @@ from zcluster.storage.recover import Store, open_store
 from zcluster.storage.writer import InlineWriter
 
 OPERATOR: Final = b""  # the client id of requests that bypass the network
+CROWDED_SHARE: Final = 0.25
+"""Of all processes, those that see threads waiting for a processor, and so gather frames while they lead."""
 
 
 class Cluster:
@@ -168,6 +171,7 @@ class Cluster:
             knows=options.old_version if old else wire.VERSION,
         )
         self._vary_limits(replica, f"limits of {node.id}.{incarnation}")
+        self._vary_gathering(replica, f"run queue of {node.id}.{incarnation}")
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched
         if options.cached_reads and replica.applied.knows >= SINCE_VERSION:
@@ -187,6 +191,13 @@ class Cluster:
         """Return a column of the change table that no running process writes, or None if there is none."""
         taken = [life.table_writer.column_number for life in self.lives() if life.table_writer is not None]
         return next((number for number in range(COLUMNS) if number not in taken), None)
+
+    def _vary_gathering(self, replica: Replica, label: str) -> None:
+        """Let some processes gather frames, with limits that a world's few and slow clients reach."""
+        draw = self._world.random(label)
+        if draw.random() < CROWDED_SHARE:
+            limits = GatheringLimits(callers_min=1, pause=2 * MS, due_for=500 * MS)
+            replica.gathering = Gathering(lambda: draw.randrange(4), limits)
 
     def _vary_limits(self, replica: Replica, label: str) -> None:
         """In a world with few leases, let each process want other limits, as if they were changed all the time."""

@@ -1,0 +1,103 @@
+"""When a leader waits for more frames before it proposes an entry. Pure.
+
+An entry costs the replicas as much processor time as several calls cost their clients. If callers outnumber the
+processors, those that an entry has answered run one after another, and their next frames trickle in. A leader that
+proposes each few of them at once takes the processors away from the rest. So it pauses, while all of this holds:
+
+    callers are due     many that were answered a moment ago have not called again, compared with the waiting frames
+    they are held up    as many threads wait for a processor, so a pause leaves none idle
+    frames keep coming  the last pause has brought one
+    time is left        the first frame waits no longer than `wait_max`
+
+A few callers fail the first test. Callers that sleep between calls, or have enough processors, fail the second.
+Safety does not depend on any of this: a waiting frame is like one that is still on its way.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from zcluster.base.types import MS, NEVER, Nanoseconds
+from zcluster.node.requests import Waiter
+
+GATHERED_BYTES_MAX: Final = 64 << 10
+"""Frames of this total size are worth an entry, however few they are."""
+
+
+class GatheringLimits(NamedTuple):
+    """The numbers of the rule.
+
+    Attributes:
+        callers_min: The fewest callers to pause for. They keep the processors busy for about one pause.
+        pause: The time between two decisions. A longer one overflows a queue of ten datagrams, Linux's default.
+        wait_max: The longest delay of a frame.
+        due_for: A caller is expected back for this long after its answer.
+    """
+
+    callers_min: int = 8
+    pause: Nanoseconds = 3 * MS // 4
+    wait_max: Nanoseconds = 4 * MS
+    due_for: Nanoseconds = 30 * MS
+
+
+def no_run_queue() -> int:
+    return 0
+
+
+class Gathering:
+    """Decides for one replica whether its waiting frames wait for more.
+
+    Args:
+        run_queue: Returns the number of the machine's threads that wait for a processor.
+
+    Attributes:
+        pause_ends: When to call `holds` again, or NEVER if no frames are held. The loop may ignore input until then.
+    """
+
+    def __init__(self, run_queue: Callable[[], int] = no_run_queue, limits: GatheringLimits | None = None) -> None:
+        self.pause_ends: Nanoseconds = NEVER
+        self._run_queue = run_queue
+        self._limits = limits or GatheringLimits()
+        self._due_until: OrderedDict[bytes, Nanoseconds] = OrderedDict()  # by client, earliest first
+        self._wait_ends: Nanoseconds = NEVER
+        self._frames_before_pause = 0
+
+    def answered(self, waiters: Iterable[Waiter], now: Nanoseconds) -> None:
+        """Expect the clients back whose writes were just answered."""
+        until = now + self._limits.due_for
+        for client, _ in waiters:
+            self._due_until.setdefault(client, until)
+
+    def returned(self, client: bytes) -> None:
+        """Record a client's request of any kind."""
+        self._due_until.pop(client, None)
+
+    def holds(self, frames: int, size_bytes: int, now: Nanoseconds) -> bool:
+        """Return whether the waiting frames must wait on. After False, they are not held again until `reset`."""
+        if now < self.pause_ends < NEVER:
+            return True
+        if self._wait_ends == NEVER:
+            self._wait_ends = now + self._limits.wait_max
+        if self._pause_pays(frames, now) and now < self._wait_ends and size_bytes < GATHERED_BYTES_MAX:
+            self._frames_before_pause = frames
+            self.pause_ends = min(now + self._limits.pause, self._wait_ends)
+            return True
+        self._wait_ends = now
+        self.pause_ends = NEVER
+        return False
+
+    def reset(self) -> None:
+        """Record that no frame waits any more."""
+        self.pause_ends = self._wait_ends = NEVER
+        self._frames_before_pause = 0
+
+    def _pause_pays(self, frames: int, now: Nanoseconds) -> bool:
+        due_until = self._due_until
+        if len(due_until) < self._limits.callers_min:
+            return False
+        while due_until and next(iter(due_until.values())) <= now:
+            due_until.popitem(last=False)
+        needed = max(self._limits.callers_min, frames // 2)
+        return frames > self._frames_before_pause and len(due_until) >= needed and self._run_queue() >= needed
