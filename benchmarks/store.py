@@ -128,7 +128,7 @@ def processes(system: str, scale: float) -> Figures:
     figures: Figures = {}
     with python_caller(system) as caller:
         for count in PROCESSES:
-            result = loads.many_processes(caller, count, 1.6 * scale)
+            result = loads.many_processes(caller, count, 2 * scale)
             figures[PROCESS_PUTS[count]] = result.throughput_per_s
             figures[PROCESS_PUT_TIME[count]] = result.latency.p50
             figures[PROCESS_PUT_P99[count]] = result.latency.p99

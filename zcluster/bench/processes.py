@@ -9,6 +9,7 @@ have a session of their own: Ctrl-C reaches only this process, which lets their 
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import pickle
@@ -161,6 +162,7 @@ def _launch() -> None:
     pipes = [Connection(int(descriptor)) for descriptor in sys.argv[2:]]
     for module in caller.modules:
         importlib.import_module(module)
+    gc.freeze()  # or each caller would copy the shared pages at its first collection
     children = []
     for number, pipe in enumerate(pipes):
         with pipe, _reporting_failure(pipe):
