@@ -70,7 +70,7 @@ SETTING_FLAGS: Final = (
 @click.option("--gateway", type=int, metavar="PORT", help="Keep an HTTP gateway alive on this port; 0 switches it off.")
 @click.option("--gateway-host", metavar="ADDRESS", help="Address on which the gateway listens (default 127.0.0.1).")
 @click.option(
-    "--archive", metavar="TARGET", help="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off."
+    "--archive", metavar="PLACE", help="Copy every write to this directory or s3://BUCKET/PREFIX; '' switches it off."
 )
 @click.option(
     "--kv", metavar="ADDRESS", help="From now on, keep keys and jobs in etcd, at etcd://…, for several hosts."

@@ -368,6 +368,7 @@ class Replica:
         applied, checkpoints, digests, duties, unwritten: For the loop to read, not to change.
         captured_files: The files that the checkpoint in progress names.
         disk_is_low: See `ReplicaView`. The loop keeps this up to date.
+        refuses_writes: The cluster is stopping, and a further write would not reach its archive. The loop sets this.
         gathering: Holds no frames, unless the loop replaces it before the first turn with one that sees the run queue.
         versions: The newest cluster version that each peer reports knowing. The loop keeps this up to date.
     """
