@@ -131,21 +131,26 @@ def describe(
         receipt_seconds=spec.settings.receipt_seconds,
     )
     if supervisor is not None:
-        status.supervisor = SupervisorStatus(supervisor.pid, supervisor.version)
-        status.change = supervisor.change
-        status.due_restarts = describe_due_restarts(spec, supervisor)
-        status.job_runners = supervisor.job_runners
-        status.gateway = supervisor.gateway
-        if status.gateway is not None:
-            status.gateway.requests = request_counts.read(spec.path, status.gateway.pid)
-        status.deployments_ignored = supervisor.deployments_ignored
-        status.deployments_inactive = list(deployments.read_inactive(spec.path))
-        status.services = describe_services(supervisor.job_runners, stored.services)
-        status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
+        _add_supervised(status, spec, supervisor, stored)
         if installed_version:
             status.outdated = find_outdated(spec, supervisor, installed_version)
     judge(status, config.command(Path(spec.directory), "zcluster"))
     return status
+
+
+def _add_supervised(status: Status, spec: ClusterSpec, supervisor: SupervisorReply, stored: Stored) -> None:
+    """Fill in what only a running cluster has: its supervisor, changes under way, gateway and deployed modules."""
+    status.supervisor = SupervisorStatus(supervisor.pid, supervisor.version)
+    status.change = supervisor.change
+    status.due_restarts = describe_due_restarts(spec, supervisor)
+    status.job_runners = supervisor.job_runners
+    status.gateway = supervisor.gateway
+    if status.gateway is not None:
+        status.gateway.requests = request_counts.read(spec.path, status.gateway.pid)
+    status.deployments_ignored = supervisor.deployments_ignored
+    status.deployments_inactive = list(deployments.read_inactive(spec.path))
+    status.services = describe_services(supervisor.job_runners, stored.services)
+    status.consumers = describe_consumers(supervisor.job_runners, stored.streams)
 
 
 def find_outdated(spec: ClusterSpec, supervisor: SupervisorReply, installed_version: str) -> dict[str, str]:

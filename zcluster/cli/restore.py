@@ -27,6 +27,7 @@ from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
+    from zcluster.admin.cluster import Cluster
     from zcluster.archive.history import Moment
     from zcluster.config import Settings
     from zcluster.storage.backup_file import Manifest
@@ -93,10 +94,10 @@ def restore(
     changes. They must hold no other data (exit 6). After an interruption, run the same command again.
     """
     from zcluster.adapters import is_address
-    from zcluster.admin import redeploy, restore
+    from zcluster.admin import redeploy
     from zcluster.archive.history import Moment, time_text
     from zcluster.cli.shared.settings import warn_of_unused
-    from zcluster.cli.shared.startup import StepReporter, show_ending
+    from zcluster.cli.shared.startup import show_ending
 
     given = {name: value for name, value in flags.items() if value is not None}
     source = _source(app, file, given, at, index, history)
@@ -109,6 +110,27 @@ def restore(
         raise click.UsageError("--streams needs the address of etcd: -c etcd://… restore FILE --streams nats://…")
     began = time.monotonic()
     app.transient(app.without_secrets(f"   checking {file} …"))
+    cluster, report, manifest = _restore_cluster(app, source, given, wait_s)
+    warn_of_unused(app, overridden=given)
+    commands = redeploy.commands(cluster.directory, app.command)
+    restored = {**manifest_fields(file, manifest), "time": time_text(manifest.created_ms)}
+    if isinstance(source, Moment):
+        restored["file"] = source.address
+        app.show(f"Restored the state after entry {manifest.index}, written at {restored['time']}")
+    app.emit({**report, "restored": restored, "deploy_commands": commands})
+    show_ending(app, cluster, report, time.monotonic() - began)
+    show_inactive_deployments(app, cluster.directory)
+    _show_left_out(app, manifest, cluster.spec.settings)
+
+
+def _restore_cluster(
+    app: App, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float
+) -> tuple[Cluster, dict[str, Any], Manifest]:
+    """Create and start the new cluster, and show each step. After Ctrl-C, say so if the cluster keeps running."""
+    from zcluster.admin import restore
+    from zcluster.archive.history import time_text
+    from zcluster.cli.shared.startup import StepReporter
+
     made = False
 
     def seeded(manifest: Manifest) -> None:
@@ -118,7 +140,7 @@ def restore(
         app.transient(f'   starting cluster "{app.name}" …')
 
     try:
-        cluster, report, manifest = restore.restore(
+        return restore.restore(
             source,
             app.name,
             given,
@@ -134,16 +156,6 @@ def restore(
         if made:
             app.say(f"interrupted; the new cluster keeps running: {app.command} status, {app.command} down --purge")
         raise
-    warn_of_unused(app, overridden=given)
-    commands = redeploy.commands(cluster.directory, app.command)
-    restored = {**manifest_fields(file, manifest), "time": time_text(manifest.created_ms)}
-    if isinstance(source, Moment):
-        restored["file"] = source.address
-        app.show(f"Restored the state after entry {manifest.index}, written at {restored['time']}")
-    app.emit({**report, "restored": restored, "deploy_commands": commands})
-    show_ending(app, cluster, report, time.monotonic() - began)
-    show_inactive_deployments(app, cluster.directory)
-    _show_left_out(app, manifest, cluster.spec.settings)
 
 
 def _source(
