@@ -1,0 +1,151 @@
+"""The loss of a machine: writes go on while the archiver, the leader and the target fail, and then all is deleted.
+
+The same story runs against a directory (`test_disaster`) and against S3 (tests/libraries/test_archive.py).
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from datetime import UTC, datetime, timedelta, timezone
+from functools import partial
+from pathlib import Path
+
+import zcluster
+from tests.depth import deep
+from tests.e2e.archive.model import TIMEOUT_S, Step, Writer, archived_state, now_ms, served_state
+from tests.e2e.cli.commands import z
+from tests.polling import until
+from zcluster import config
+from zcluster.admin import lifecycle
+from zcluster.admin.cluster import Cluster
+from zcluster.archive.history import Moment
+from zcluster.archive.reading import read_histories
+from zcluster.archive.target import open_target
+from zcluster.system import archive_progress
+from zcluster.system.cleanup import end_processes
+
+PROMISED_MS = 10_000
+PROMISE_ATTEMPTS = 4
+
+Outage = Callable[[], AbstractContextManager[None]]
+
+
+@contextmanager
+def unmounted(directory: Path) -> Iterator[None]:
+    aside = directory.rename(directory.with_name("unmounted"))
+    yield
+    assert not directory.exists(), "the archive's directory was made again on the wrong disk"
+    aside.rename(directory)
+
+
+@contextmanager
+def running(name: str, **settings: object) -> Iterator[Cluster]:
+    try:
+        yield lifecycle.up(name, {"workers": 0, **settings}, TIMEOUT_S, measured=False)[0]
+    finally:
+        lifecycle.down(name, 0, purge=True)
+
+
+def progress_of(cluster: Cluster) -> archive_progress.ArchiveProgress:
+    target = cluster.spec.settings.archive
+    return archive_progress.read(cluster.directory, target) or archive_progress.ArchiveProgress(target=target)
+
+
+def wait_archived(cluster: Cluster) -> None:
+    """Wait until the archiver reports all writes up to now."""
+    wanted_ms = now_ms()
+    until(lambda: progress_of(cluster).complete_ms > wanted_ms and not progress_of(cluster).error, TIMEOUT_S)
+
+
+def archived_until_ms(address: str) -> int:
+    """Return the last restorable time. No fault may have split the history, or left a gap in it."""
+    (history,) = read_histories(open_target(address))
+    (span,) = history.ranges()
+    return span.last_ms
+
+
+def kill_archiver(cluster: Cluster, writer: Writer) -> None:
+    until(lambda: cluster.identity("archiver"))
+    cluster.kill("archiver")
+
+
+def kill_leader(cluster: Cluster, writer: Writer) -> None:
+    leader = cluster.wait_leader(TIMEOUT_S)
+    leader.kill()
+    writer.wait_steps(10)
+    leader.start()
+    cluster.wait(leader.name, TIMEOUT_S)
+
+
+def lose_target(outage: Outage, cluster: Cluster, writer: Writer) -> None:
+    """Keep the target away until an upload has failed. Then kill those that remember what is missing."""
+    with outage():
+        until(lambda: progress_of(cluster).error, TIMEOUT_S)
+        archive = cluster.status()["archive"]
+        assert archive["lag_seconds"] > 0
+        assert cluster.spec.settings.archive in archive["error"]
+        kill_archiver(cluster, writer)
+        kill_leader(cluster, writer)
+    wait_archived(cluster)
+
+
+def check_promise(cluster: Cluster, writer: Writer) -> Step:
+    """Time the write that has just missed an upload, and so waits longest. Return it once the target has it.
+
+    A busy machine can only add to this time, so the best attempt counts. A slow archiver is slow in each.
+    """
+    address = cluster.spec.settings.archive
+    delays_ms = []
+    for _ in range(PROMISE_ATTEMPTS):
+        archived_ms = archived_until_ms(address)
+        writer.wait_steps(2)
+        missed = next(step for step in writer.steps if step.began_ms > archived_ms)
+        until(lambda missed=missed: archived_until_ms(address) >= missed.acknowledged_ms, TIMEOUT_S)
+        delays_ms.append(now_ms() - missed.acknowledged_ms)
+        if delays_ms[-1] <= PROMISED_MS:
+            return missed
+    raise AssertionError(f"writes reached the archive only after {delays_ms} ms")
+
+
+def check_restore_command(address: str, step: Step) -> None:
+    at = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=step.acknowledged_ms)
+    try:
+        z("-c", "copy", "restore", address, "-n", "1", "--at", at.astimezone(timezone(timedelta(hours=1))).isoformat())
+        with zcluster.connect("copy") as client:
+            assert served_state(client) == step.state
+        assert not config.load_spec(config.cluster_directory("copy")).settings.archive
+    finally:
+        lifecycle.down("copy", 0, purge=True)
+
+
+def survive_disaster(cluster: Cluster, outage: Outage, seed: int, scratch: Path) -> None:
+    """Run the story. A copy of the cluster's last files stays in `scratch`, under the name `lost`."""
+    chooser = random.Random(seed)
+    address = cluster.spec.settings.archive
+    faults = [kill_archiver, kill_archiver, kill_leader, partial(lose_target, outage)]
+    chooser.shuffle(faults)
+    wait_archived(cluster)
+    with cluster.connect() as client:
+        writer = Writer(client, seed)
+        with writer.running():
+            for fault in faults:
+                writer.wait_steps(chooser.randrange(5, 60))
+                fault(cluster, writer)
+            wait_archived(cluster)
+            promised = check_promise(cluster, writer)
+            writer.wait_steps(chooser.randrange(20))
+    end_processes(cluster.directory)
+    shutil.copytree(cluster.directory, scratch / "lost")
+    lifecycle.down(cluster.name, 0, purge=True)
+
+    last_ms = archived_until_ms(address)
+    restorable = [step for step in writer.steps if step.acknowledged_ms <= last_ms]
+    assert promised in restorable
+    for step in chooser.sample(restorable, min(deep(30), len(restorable))):
+        assert archived_state(Moment(address, at_ms=step.acknowledged_ms), scratch) == step.state
+    candidates = writer.steps[len(restorable) - 1 :][:2]  # the last entry may have been acknowledged after its time
+    assert archived_state(Moment(address), scratch) in [step.state for step in candidates]
+    check_restore_command(address, promised)

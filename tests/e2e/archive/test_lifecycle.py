@@ -1,0 +1,147 @@
+"""The archive through a cluster's life: switching it on and off, its lag in a status, and every way to stop."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.e2e.archive.disaster import running, unmounted, wait_archived
+from tests.e2e.archive.model import TIMEOUT_S, archived_state, now_ms
+from tests.e2e.cli.commands import COMMAND, in_process, z
+from tests.polling import until
+from zcluster.admin import lifecycle
+from zcluster.admin.cluster import Cluster
+from zcluster.archive.history import Moment
+from zcluster.metrics.collect import collect
+from zcluster.supervisor.children import Fleet
+from zcluster.system.control import DEFAULT_COMMANDS
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def archive(tmp_path: Path) -> Path:
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def cluster(archive: Path) -> Iterator[Cluster]:
+    with running("default", nodes=1, archive=archive) as cluster:
+        yield cluster
+
+
+def archived_keys(archive: Path) -> set[str]:
+    return set(archived_state(Moment(str(archive)), archive.parent).keys)
+
+
+def test_down_archives_every_write_although_a_client_goes_on(cluster: Cluster, archive: Path) -> None:
+    acknowledged = set()
+
+    def write() -> None:
+        for number in itertools.count():
+            try:
+                client.kv.put(f"keys/{number}", b"", timeout=1)
+                acknowledged.add(f"keys/{number}")
+            except zcluster.Error:
+                if not cluster.running:
+                    return
+
+    wait_archived(cluster)
+    with cluster.connect() as client, ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            until(lambda: len(acknowledged) > 50)
+        finally:
+            cluster.down(TIMEOUT_S, purge=True)
+        writing.result()
+    assert acknowledged <= archived_keys(archive)
+
+
+def test_lag_is_known_with_a_frozen_archiver_and_down_replaces_a_dead_one(cluster: Cluster, archive: Path) -> None:
+    wait_archived(cluster)
+    cluster.pause("archiver")
+    assert cluster.status()["archive"]["lag_seconds"] == 0
+    with cluster.connect() as client:
+        began_ms = now_ms()
+        client.kv.put("keys/old", b"")
+        acknowledged_ms = now_ms()
+        assert "resume archiver" in z("status").stdout
+        client.kv.put("keys/new", b"")
+    least_ms = now_ms() - acknowledged_ms
+    samples = {sample.metric: sample.value for sample in collect(cluster)}
+    assert least_ms <= round(samples["zcluster_archive_lag_seconds"] * 1000) <= now_ms() - began_ms + 1
+    assert samples["zcluster_archive_up"] == 0
+
+    for pid in (cluster.control.status().pid, cluster.identity("archiver").pid):
+        os.kill(pid, signal.SIGKILL)
+    cluster.down(TIMEOUT_S)
+    assert archived_keys(archive) == {"keys/old", "keys/new"}
+    assert cluster.status()["archive"]["lag_seconds"] == 0
+
+
+def test_purge_keeps_writes_that_could_not_be_archived(cluster: Cluster, archive: Path) -> None:
+    wait_archived(cluster)
+    with unmounted(archive):
+        z("put", "keys/late", "1")
+        refused = in_process("down", "--purge", "--yes", "--timeout", "1s")
+        assert (refused.returncode, "may NOT be in its archive" in refused.stderr) == (4, True)
+        assert [problem["code"] for problem in cluster.status()["problem_details"]][:2] == ["stopped", "archive_behind"]
+        lifecycle.up("default", {"archive": archive}, TIMEOUT_S)
+    cluster.down(TIMEOUT_S, purge=True)
+    assert archived_keys(archive) == {"keys/late"}
+
+
+def test_a_private_cluster_changes_its_archive_and_completes_it_on_closing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with zcluster.LocalCluster(nodes=1, workers=0, archive="first") as cluster, cluster.connect() as client:
+        monkeypatch.setenv("ZCLUSTER_NAME", str(cluster.directory))
+        wait_archived(cluster)
+        client.kv.put("keys/a", b"")
+        assert in_process("config", "set", "archive", "").returncode == 0
+        assert (cluster.identity("archiver"), cluster.status()["archive"]) == (None, None)
+        assert in_process("config", "set", "archive", "second").returncode == 0
+        client.kv.put("keys/b", b"")
+    assert "archive" not in caplog.text
+    assert archived_keys(tmp_path / "first") == {"keys/a"}
+    assert archived_keys(tmp_path / "second") == {"keys/a", "keys/b"}
+
+
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
+@pytest.mark.deep(keep=["SIGTERM"])
+def test_a_signal_to_the_foreground_completes_the_archive(cluster: Cluster, archive: Path, name: str) -> None:
+    with subprocess.Popen([*COMMAND, "up", "-f"], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as up:
+        try:
+            assert any("Running in the foreground" in line for line in up.stdout)
+            z("put", "keys/last", "1")
+        finally:
+            up.send_signal(signal.Signals[name])
+        assert "the data is kept" in up.stdout.read()
+    assert archived_keys(archive) == {"keys/last"}
+
+
+def test_the_next_supervisor_undoes_an_interrupted_stop(cluster: Cluster) -> None:
+    supervisor = cluster.control.ensure()
+    supervisor.signal(signal.SIGKILL)
+    assert supervisor.exited(TIMEOUT_S)
+    supervisor.close()
+    dying = Fleet(cluster.spec, owner=None, commands=DEFAULT_COMMANDS)
+    adopted = dying.adopt(time.monotonic_ns())
+    dying.stop_all(TIMEOUT_S)  # it never collects the archiver, and so never stops the replica
+    for child in adopted:
+        child.process.close()
+    with cluster.connect() as client:
+        with pytest.raises(zcluster.Error):
+            client.kv.put("refused", b"", timeout=0.2)
+        cluster.control.ensure().close()
+        client.kv.put("accepted", b"", timeout=TIMEOUT_S)
