@@ -1,4 +1,4 @@
-"""The part of a status that concerns the archive. Pure."""
+"""The part of a status that concerns the archive."""
 
 from __future__ import annotations
 

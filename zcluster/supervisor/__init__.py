@@ -18,7 +18,7 @@ gone. Not here: what the processes do (`node`, `tasks`, `jobs`). A new superviso
     deploy       replaces a job runner once its successor has imported the new code
     settings     pure: a changed setting, and the processes that must restart for it
     children     the processes: started, adopted, stopped, collected; what the user wants of them
-    archiving    pure: the archiver's credentials, and its part in a shutdown
+    archiving    the archiver's credentials, and its part in a shutdown
     interpreters the Python that a job runner uses, and whether its next start will use another
     oom          evidence that a dead child had run out of memory
     plan         pure: the next steps from the current nodes to the desired ones
