@@ -70,15 +70,7 @@ class Client(metaclass=HidesInternals):
     ...     client.submit(pow, 2, 10).result()
     """
 
-    _INTERNAL = (
-        "actor_backend",
-        "call_at_close",
-        "cancel_at_close",
-        "for_jobs",
-        "pool",
-        "service_backend",
-        "stream_backend",
-    )
+    _INTERNAL = ("actor_backend", "call_at_close", "cancel_at_close", "for_jobs", "service_backend", "stream_backend")
 
     def __init__(self, spec: ClusterSpec | Systems) -> None:
         self.systems = with_shared_data(spec if isinstance(spec, Systems) else Systems.only(ClusterSystem(spec)))
@@ -549,7 +541,7 @@ class Client(metaclass=HidesInternals):
 class AsyncClient(metaclass=HidesInternals):
     """The type of `client.aio`. Works in any event loop, or in several in turn. Calls of one loop are batched."""
 
-    _INTERNAL = ("actor_backend", "service_backend", "stream_backend", "tasks")
+    _INTERNAL = ("actor_backend", "service_backend", "stream_backend")
 
     def __init__(self, systems: Systems) -> None:
         self.systems = systems

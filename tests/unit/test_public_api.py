@@ -27,7 +27,7 @@ PAGES_ON_INTERNALS = ("ARCHITECTURE.md", "extending.md")
 OPAQUE_RESULTS = {
     *("Bounded", "Lines", "Live", "Rows", "PlainSnapshot", "QueuedAppend"),  # only passed on, displayed or awaited
     *("Event", "Figures"),  # dictionaries
-    *("ClusterSpec", "Gateway"),
+    *("AsyncTasks", "ClusterSpec", "Gateway", "TaskPool"),
 }
 """Public calls return these classes, but their members are not promised."""
 
@@ -127,7 +127,7 @@ def test_the_page_of_errors_has_only_errors() -> None:
 
 def test_the_async_client_has_every_call_of_the_blocking_one() -> None:
     only_blocking = public_members(zcluster.Client) - public_members(AsyncClient)
-    assert only_blocking == {"address", "aio", "closed", "spec"}
+    assert only_blocking == {"address", "aio", "closed", "pool", "spec"}
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from typing import Any, Final, TypeVar
 
 from zcluster.actors.backend import ActorBackend, ActorInfo, ActorRef
 from zcluster.actors.handle import BATCHED, ActorHandle, method_names
-from zcluster.base.internals import HidesInternals
 from zcluster.errors import InvalidInput, NotSupported, UnknownActor, WrongType
 from zcluster.tasks.protocol import Options
 
@@ -17,10 +16,8 @@ T = TypeVar("T")
 _NAMES_SHOWN_MAX: Final = 10
 
 
-class Actors(metaclass=HidesInternals):
+class Actors:
     """Creates, finds and ends actors, with the options of the client that it belongs to. See docs/actors.md."""
-
-    _INTERNAL = ("create",)
 
     def __init__(self, backend: ActorBackend, options: Options) -> None:
         self._backend = backend
@@ -89,10 +86,8 @@ class Actors(metaclass=HidesInternals):
         return self._backend.find(name, self._options) if name else None
 
 
-class AsyncActors(metaclass=HidesInternals):
+class AsyncActors:
     """Like `Actors`, for coroutines. The handles are the same: their futures can be awaited."""
-
-    _INTERNAL = ("create",)
 
     def __init__(self, backend: ActorBackend, options: Options) -> None:
         self._actors = Actors(backend, options)

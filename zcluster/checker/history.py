@@ -53,7 +53,6 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TextIO, cast, overload
 
-from zcluster.base.internals import HidesInternals
 from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
 from zcluster.platform.clock import monotonic_ns
 
@@ -426,7 +425,7 @@ def write_history(stream: TextIO, operations: Iterable[Operation]) -> None:
         stream.write(encode_operation(operation) + "\n")
 
 
-class Recorder(metaclass=HidesInternals):
+class Recorder:
     """Collects operations as they happen, from any number of threads.
 
     Times are made strictly increasing, which preserves the order of calls and answers even if the clock is simulated or
@@ -436,8 +435,6 @@ class Recorder(metaclass=HidesInternals):
         stream: Receives each finished operation as a line at once. With None, operations are only kept in memory.
         clock: Returns monotonic nanoseconds.
     """
-
-    _INTERNAL = ("finish",)
 
     def __init__(self, stream: TextIO | None = None, clock: Callable[[], int] = monotonic_ns) -> None:
         self._stream = stream
@@ -523,10 +520,8 @@ class Answer(NamedTuple):
     results: Sequence[Answer] = ()
 
 
-class Call(metaclass=HidesInternals):
+class Call:
     """An operation under way."""
-
-    _INTERNAL = ("operation",)
 
     def __init__(self, recorder: Recorder, asked: Operation, called_ns: int) -> None:
         self._recorder = recorder
