@@ -8,7 +8,7 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.archiving import announce_stop
+from zcluster.cli.shared.archiving import plan_stop
 from zcluster.cli.shared.arguments import DURATION
 
 
@@ -39,6 +39,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     names = [app.name]
     if every:
         names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
+    progress_lines = {name: plan_stop(app, name, timeout) for name in names}  # its warnings precede the question
     doomed = [name for name in names if purge and find_directory(name).exists()]
     if doomed:
         data = "all data on this host" if any(map(_shares_data, doomed)) else "all data"
@@ -48,7 +49,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
     for name in names:
         existed = find_directory(name).exists()
         shared = purge and _shares_data(name)
-        announce_stop(app, name, timeout)
+        app.transient(progress_lines[name])
         try:
             ran = lifecycle.down(name, timeout, purge=purge)
         except Error as error:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from zcluster.cli.shared.app import App, pause
-from zcluster.cli.shared.archiving import announce_stop, warn_of_incomplete_archive
+from zcluster.cli.shared.archiving import plan_stop, warn_of_incomplete_archive
 from zcluster.cli.shared.signals import on_termination
 from zcluster.release.keeping import keep
 
@@ -113,12 +113,12 @@ def _stop(app: App) -> None:
 
     try:
         app.say("\nstopping (press Ctrl-C again to kill it)")
-        announce_stop(app, app.name, CLEAN_STOP_S)
+        app.transient(plan_stop(app, app.name, CLEAN_STOP_S))
         lifecycle.down(app.name, CLEAN_STOP_S)
     except KeyboardInterrupt:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             with suppress(ValueError):
                 signal.signal(number, signal.SIG_IGN)
-        announce_stop(app, app.name, 0)
+        app.transient(plan_stop(app, app.name, 0))
         lifecycle.down(app.name, 0)
     app.say("stopped; the data is kept")

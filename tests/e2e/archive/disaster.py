@@ -145,7 +145,8 @@ def survive_disaster(cluster: Cluster, outage: Outage, seed: int, scratch: Path)
     restorable = [step for step in writer.steps if step.acknowledged_ms <= last_ms]
     assert promised in restorable
     for step in chooser.sample(restorable, min(deep(30), len(restorable))):
-        assert archived_state(Moment(address, at_ms=step.acknowledged_ms), scratch) == step.state
+        restored = archived_state(Moment(address, at_ms=step.acknowledged_ms), scratch)
+        assert restored == step.state, f"seed {seed}: another state after write {writer.steps.index(step)}"
     candidates = writer.steps[len(restorable) - 1 :][:2]  # the last entry may have been acknowledged after its time
     assert archived_state(Moment(address), scratch) in [step.state for step in candidates]
     check_restore_command(address, promised)

@@ -46,8 +46,8 @@ def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
         app.warn(warning)
 
 
-def announce_stop(app: App, name: str, timeout: float) -> None:
-    """Show what `down` is about to wait for. Warn where no archiver will finish: in a kill, or in a stopped cluster."""
+def plan_stop(app: App, name: str, timeout: float) -> str:
+    """Return a stop's line of progress. Warn if no archiver will finish: in a kill, or in a stopped cluster."""
     from zcluster.admin.access import Control
     from zcluster.config import find_directory, load_spec
     from zcluster.errors import Error
@@ -59,4 +59,4 @@ def announce_stop(app: App, name: str, timeout: float) -> None:
             work += f", and archiving its last writes for up to {timeout:g}s"
         else:
             warn_of_incomplete_archive(app, spec)
-    app.transient(f"   {work} …")
+    return f"   {work} …"
