@@ -130,11 +130,11 @@ def under_load(system: str, scale: float) -> Figures:
 
 
 @contextmanager
-def archived_cluster(system: str, archive: str) -> Iterator[Any]:
+def archived_cluster(system: str, archive: str, **settings: Any) -> Iterator[Any]:
     """Provide the client of a new cluster whose archive has its first base. The archive is complete afterwards."""
     from zcluster.system import archive_progress
 
-    with loads.own_cluster(system, archive=archive) as (cluster, client):
+    with loads.own_cluster(system, archive=archive, **settings) as (cluster, client):
         while not (progress := archive_progress.read(cluster.directory, archive)) or not progress.complete_ms:
             time.sleep(0.05)
         yield client
@@ -197,7 +197,8 @@ def restore_here(archive: str, puts: int) -> Restored:
 
 def write_and_restore(system: str, puts: int) -> Restored:
     with tempfile.TemporaryDirectory() as archive:
-        with archived_cluster(system, archive) as client:
+        # Without checkpoints the node keeps its log, so the archive has no gap however fast this writes.
+        with archived_cluster(system, archive, checkpoint_bytes=1 << 30) as client:
             loads.fill(client, itertools.islice(store.keys(), puts), store.WORK.value())
         if len(list(Path(archive).glob("*/*/base/*"))) != 1:
             raise RuntimeError("the archive has a later base, so a restore would not replay the whole log")
