@@ -4,9 +4,9 @@ An entry costs the replicas as much processor time as several calls cost their c
 processors, those that an entry has answered run one after another, and their next frames trickle in. A leader that
 proposes each few of them at once takes the processors away from the rest. So it pauses, while all of this holds:
 
-    callers are due     many that were answered a moment ago have not called again, compared with the waiting frames
-    they are held up    as many threads wait for a processor, so a pause leaves none idle
-    frames keep coming  the last pause has brought one
+    callers are due     several that were answered a moment ago have not called again
+    they are held up    several threads wait for a processor, so a pause leaves none idle
+    frames keep coming  at least one for each pause so far
     time is left        the first frame waits no longer than `wait_max`
 
 A few callers fail the first test. Callers that sleep between calls, or have enough processors, fail the second.
@@ -22,6 +22,8 @@ from typing import Final, NamedTuple
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.node.requests import Waiter
 
+FRAMES_PER_DUE_CALLER: Final = 4
+"""More frames do not wait for each caller that is due. The last callers then run while the entry is replicated."""
 GATHERED_BYTES_MAX: Final = 64 << 10
 """Frames of this total size are worth an entry, however few they are."""
 
@@ -31,14 +33,14 @@ class GatheringLimits(NamedTuple):
 
     Attributes:
         callers_min: The fewest callers to pause for. They keep the processors busy for about one pause.
-        pause: The time between two decisions. A longer one overflows a queue of ten datagrams, Linux's default.
+        pause: The time between two decisions. A long one overflows a queue of ten datagrams, Linux's default.
         wait_max: The longest delay of a frame.
         due_for: A caller is expected back for this long after its answer.
     """
 
-    callers_min: int = 8
-    pause: Nanoseconds = 3 * MS // 4
-    wait_max: Nanoseconds = 4 * MS
+    callers_min: int = 4
+    pause: Nanoseconds = MS // 2
+    wait_max: Nanoseconds = 5 * MS
     due_for: Nanoseconds = 30 * MS
 
 
@@ -62,7 +64,7 @@ class Gathering:
         self._limits = limits or GatheringLimits()
         self._due_until: OrderedDict[bytes, Nanoseconds] = OrderedDict()  # by client, earliest first
         self._wait_ends: Nanoseconds = NEVER
-        self._frames_before_pause = 0
+        self._pauses = 0
 
     def answered(self, waiters: Iterable[Waiter], now: Nanoseconds) -> None:
         """Expect the clients back whose writes were just answered."""
@@ -81,7 +83,7 @@ class Gathering:
         if self._wait_ends == NEVER:
             self._wait_ends = now + self._limits.wait_max
         if self._pause_pays(frames, now) and now < self._wait_ends and size_bytes < GATHERED_BYTES_MAX:
-            self._frames_before_pause = frames
+            self._pauses += 1
             self.pause_ends = min(now + self._limits.pause, self._wait_ends)
             return True
         self._wait_ends = now
@@ -91,7 +93,7 @@ class Gathering:
     def reset(self) -> None:
         """Record that no frame waits any more."""
         self.pause_ends = self._wait_ends = NEVER
-        self._frames_before_pause = 0
+        self._pauses = 0
 
     def _pause_pays(self, frames: int, now: Nanoseconds) -> bool:
         due_until = self._due_until
@@ -99,5 +101,6 @@ class Gathering:
             return False
         while due_until and next(iter(due_until.values())) <= now:
             due_until.popitem(last=False)
-        needed = max(self._limits.callers_min, frames // 2)
-        return frames > self._frames_before_pause and len(due_until) >= needed and self._run_queue() >= needed
+        if frames <= self._pauses or len(due_until) < max(self._limits.callers_min, frames // FRAMES_PER_DUE_CALLER):
+            return False
+        return self._run_queue() >= self._limits.callers_min

@@ -879,7 +879,8 @@ class Replica:
             for waiter in proposal.waiting:
                 self._out.reply(waiter, wire.RESULT, encode_configuration(self.applied.configuration))
         else:
-            self.gathering.answered(proposal.waiting, self.now)
+            if self.member_count > 1:  # a single node's entries are too cheap to wait for callers
+                self.gathering.answered(proposal.waiting, self.now)
             for waiter, body in zip(proposal.waiting, results, strict=True):
                 self._out.reply(waiter, wire.RESULT, body)
 

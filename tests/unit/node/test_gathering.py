@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.node.scripted import A, B, ScriptedCore, effects, make, refusal
+from tests.unit.node.scripted import META0, A, B, ScriptedCore, effects, make, refusal
 from zcluster.base import wire
-from zcluster.base.types import MS, NEVER
+from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
 from zcluster.node.gathering import GATHERED_BYTES_MAX, Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
@@ -29,9 +29,9 @@ def after_answers(callers: list[bytes] = CROWD, run_queue: int = 100) -> Gatheri
     return gathering
 
 
-def holding_leader() -> tuple[Replica, ScriptedCore]:
-    """Return a leader that has answered a crowd at time 0, and holds a frame of A."""
-    replica, core, _ = make()
+def leader_with_a_frame(applied: SnapshotMeta) -> tuple[Replica, ScriptedCore]:
+    """Return a leader that has answered a crowd at time 0, and then got a frame of A."""
+    replica, core, _ = make(applied=applied)
     replica.gathering = Gathering(lambda: 100)
     for caller in CROWD:
         replica.client_message(caller, wire.WRITE, 1, caller, 0)
@@ -41,6 +41,11 @@ def holding_leader() -> tuple[Replica, ScriptedCore]:
     core.told.clear()
     replica.client_message(A, wire.WRITE, 1, b"held", 0)
     effects(replica)
+    return replica, core
+
+
+def holding_leader() -> tuple[Replica, ScriptedCore]:
+    replica, core = leader_with_a_frame(META0)
     assert core.told == []
     assert replica.next_deadline() == LIMITS.pause
     return replica, core
@@ -55,14 +60,14 @@ def test_frame_does_not_wait_while_processors_are_free() -> None:
 
 
 def test_frame_does_not_wait_for_a_few_clients_with_many_frames() -> None:
-    assert not after_answers(CROWD[:4] * 10).holds(1, 100, 0)
+    assert not after_answers(CROWD[:3] * 10).holds(1, 100, 0)
 
 
 def test_frame_does_not_wait_for_callers_that_stay_away() -> None:
     assert not after_answers().holds(1, 100, LIMITS.due_for)
 
 
-@pytest.mark.parametrize(("frames", "size_bytes"), [(3 * len(CROWD), 100), (1, GATHERED_BYTES_MAX)])
+@pytest.mark.parametrize(("frames", "size_bytes"), [(5 * len(CROWD), 100), (1, GATHERED_BYTES_MAX)])
 def test_large_entry_does_not_wait(frames: int, size_bytes: int) -> None:
     assert not after_answers().holds(frames, size_bytes, 0)
 
@@ -91,6 +96,11 @@ def test_gathered_frames_share_an_entry_once_the_crowd_is_back() -> None:
         replica.client_message(caller, wire.WRITE, 2, caller, 1)
     effects(replica, LIMITS.pause)
     assert core.told == [("propose", 2, [b"held", *CROWD])]
+
+
+def test_single_node_does_not_gather() -> None:
+    _, core = leader_with_a_frame(SnapshotMeta(0, 0, Configuration((1,))))
+    assert core.told == [("propose", 2, [b"held"])]
 
 
 def test_deposed_leader_redirects_held_frames_at_once() -> None:
