@@ -163,4 +163,9 @@ def ranges_with(history: History, moment: Moment) -> list[Range]:
         earlier = sum(one.last_index < (moment.entry or 0) for one in ranges)
     place = {0: "before the start", len(ranges): "after the end"}.get(earlier, "in a gap")
     listed = "".join(f"\n  {one}" for one in ranges)
+    if earlier == len(ranges) and moment.at_ms is not None:
+        listed += (
+            "\nFor the latest state, leave out --at. If the cluster is running, you can also try again: the end trails "
+            "the present by some seconds, or by a minute if nothing is written"
+        )
     raise InvalidInput(f"{wanted} lies {place} of the archive. These times can be restored:{listed}")
