@@ -41,6 +41,8 @@ def prepare_archive(given: Mapping[str, Any], directory: Path | None, current: s
 
 
 def _make_directory(address: str, cluster_directory: Path | None) -> None:
+    from zcluster.archive.directory import MARKER
+
     if cluster_directory is not None and Path(os.path.realpath(address)).is_relative_to(cluster_directory.resolve()):
         raise InvalidInput(
             f"the archive {address} would be lost with the cluster, because it is inside {cluster_directory}; "
@@ -48,10 +50,13 @@ def _make_directory(address: str, cluster_directory: Path | None) -> None:
         )
     try:
         os.makedirs(address, mode=0o700, exist_ok=True)
+        if not os.access(address, os.R_OK | os.W_OK | os.X_OK):
+            raise InvalidInput(f"cannot write to the archive's directory {address}; fix its permissions")
+        if not Path(address, MARKER).exists():
+            Path(address, MARKER).touch(mode=0o600)
+            config.sync_directory(Path(address))
     except OSError as error:
         raise InvalidInput(f"cannot create the archive's directory {address}: {error.strerror}") from None
-    if not os.access(address, os.R_OK | os.W_OK | os.X_OK):
-        raise InvalidInput(f"cannot write to the archive's directory {address}; fix its permissions")
 
 
 def refuse_with_shared_data(directory: Path) -> Conflict:

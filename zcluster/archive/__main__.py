@@ -6,7 +6,6 @@ Its ledgers, and the one base that it is uploading or verifying, lie in the clus
 
 from __future__ import annotations
 
-import hashlib
 import os
 import secrets
 import shutil
@@ -59,7 +58,7 @@ class LocalHost:
         self.owner = f"{spec.cluster_id} {spec.path.stat().st_ino} {spec.path.resolve().as_uri()}"
         self._spec = spec
         home = spec.path / ARCHIVER
-        self._ledger_path = home / f"{hashlib.sha256(spec.settings.archive.encode()).hexdigest()[:16]}.json"
+        self._ledger_path = home / f"{archive_progress.target_id(spec.settings.archive)}.json"
         self._scratch = home / "scratch"
         shutil.rmtree(self._scratch, ignore_errors=True)  # of a killed archiver
         home.mkdir(mode=0o700, exist_ok=True)
@@ -160,7 +159,7 @@ def main(arguments: list[str]) -> int:
     progress = archive_progress.read(spec.path, address)
     progress = progress or ArchiveProgress(target=address, started_ms=time.time_ns() // MS)
     try:
-        target, host = open_target(address), LocalHost(spec)
+        target, host = open_target(address, needs_marker=True), LocalHost(spec)
     except (Error, OSError) as error:
         archive_progress.write(spec.path, msgspec.structs.replace(progress, error=str(error)))
         log(ARCHIVER, str(error))

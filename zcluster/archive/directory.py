@@ -1,7 +1,9 @@
 """An archive's target in a directory.
 
-The directory itself is never created here: if it is gone, its disk may be unmounted, and a new one would lie on the
-wrong disk. An object is written under a temporary name, synced, and then named, in the same way as a backup file.
+An unmounted disk leaves no directory, or an empty one on the wrong disk. So only the command that sets the archive
+creates the directory and its marker, and the archiver requires both.
+
+An object is written under a temporary name, synced, and then named, in the same way as a backup file.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from zcluster.storage.backup_file import new_file, remove_leftovers
 from zcluster.storage.disk import PosixDisk
 
 PIECE_BYTES: Final = 1 << 20
+MARKER: Final = ".zcluster-archive"
 _INCOMING: Final = "incoming"
 """Temporary files are named after this, and lie in the root. So one short listing finds those of killed writers."""
 
@@ -23,9 +26,10 @@ _INCOMING: Final = "incoming"
 class DirectoryTarget:
     """See `Target`."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, needs_marker: bool = False) -> None:
         self.address = str(root)
         self._root = root
+        self._needs_marker = needs_marker
         self._disk = PosixDisk()
 
     def create(self, name: str, content: bytes | Path) -> bool:
@@ -82,6 +86,11 @@ class DirectoryTarget:
         try:
             if not self._root.is_dir():
                 raise StorageError(f"there is no directory {self._root}; check the path, and that its disk is mounted")
+            if self._needs_marker and not (self._root / MARKER).exists():
+                raise StorageError(
+                    f"{self._root} has lost its file {MARKER}; check that its disk is mounted. If you have replaced "
+                    "the directory, accept it by running `config set archive` with the same path"
+                )
             yield
         except OSError as error:
             raise StorageError(f"cannot {action} {self._root / name}: {error.strerror or error}") from error

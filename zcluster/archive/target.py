@@ -53,12 +53,12 @@ def as_archive(source: str | os.PathLike[str]) -> str | None:
     return None
 
 
-def open_target(address: str) -> Target:
-    """Return the target at an address, without touching it.
+def open_target(address: str, *, needs_marker: bool = False) -> Target:
+    """Return the target at an address, without touching it. `needs_marker`: see `directory`.
 
     Raises:
         InvalidInput: The address is malformed, or S3's library or credentials are missing.
     """
     if "://" in address:
         return S3Target(address)
-    return DirectoryTarget(Path(address).expanduser().absolute())
+    return DirectoryTarget(Path(address).expanduser().absolute(), needs_marker=needs_marker)

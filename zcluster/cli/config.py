@@ -10,7 +10,7 @@ import msgspec
 
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.cli.shared.archiving import warn_of_failing_archive
+from zcluster.cli.shared.archiving import warn_of_failing_archive, watching_previous_archive
 from zcluster.cli.shared.settings import (
     as_toml,
     check_known,
@@ -131,7 +131,8 @@ def set_setting(app: App, name: str, text: str) -> None:
 
     app.transient(f"   changing {name} …")
     try:
-        change = change_setting(cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"))
+        with watching_previous_archive(app):
+            change = change_setting(cluster, name, value, show_restart, lambda work: app.say(f"waiting: {work}"))
     except KeyboardInterrupt:
         app.say("interrupted; to finish the change, run the same command again")
         raise

@@ -11,6 +11,7 @@ import click
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.cli.shared.archiving import watching_previous_archive
 from zcluster.cli.shared.arguments import DURATION, quota_option
 from zcluster.cli.shared.settings import gather, warn_of_misspelt_variables, warn_of_unused
 from zcluster.cli.shared.startup import StepReporter, show_ending
@@ -146,7 +147,8 @@ def _start(
     app.transient(f'   starting cluster "{app.name}" …')
     from zcluster.admin import lifecycle
 
-    cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json, data=data)
+    with watching_previous_archive(app):
+        cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json, data=data)
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
     if not report["already_running"]:

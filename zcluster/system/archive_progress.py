@@ -1,17 +1,18 @@
-"""The file in which the archiver reports how far it has come. It outlasts `down`, and is never ahead of the archive."""
+"""The file in which the archiver reports how far it has come. It outlasts `down`, and is never ahead of the archive.
+
+Each target has its own, so the last report about a previous archive can still be read after a change.
+"""
 
 from __future__ import annotations
 
+import hashlib
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
 from zcluster.base.types import Index
 from zcluster.system.run_files import write_file
-
-FILE: Final = "archive.json"
 
 
 class ArchiveProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -35,16 +36,24 @@ class ArchiveProgress(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
+def target_id(target: str) -> str:
+    """Return a short name for an address, for use in the names of files."""
+    return hashlib.sha256(target.encode()).hexdigest()[:16]
+
+
+def _path(directory: Path, target: str) -> Path:
+    return directory / f"archive-{target_id(target)}.json"
+
+
 def read(directory: Path, target: str) -> ArchiveProgress | None:
     """Return the last report about this target, or None."""
     try:
-        progress = msgspec.json.decode((directory / FILE).read_bytes(), type=ArchiveProgress)
+        return msgspec.json.decode(_path(directory, target).read_bytes(), type=ArchiveProgress)
     except (OSError, ValueError):
         return None
-    return progress if progress.target == target else None
 
 
 def write(directory: Path, progress: ArchiveProgress) -> None:
     """Replace the report. On a full disk the older one stays."""
     with suppress(OSError):
-        write_file(directory / FILE, msgspec.json.encode(progress))
+        write_file(_path(directory, progress.target), msgspec.json.encode(progress))

@@ -36,8 +36,9 @@ Outage = Callable[[], AbstractContextManager[None]]
 @contextmanager
 def unmounted(directory: Path) -> Iterator[None]:
     aside = directory.rename(directory.with_name("unmounted"))
+    directory.mkdir()  # the mount point
     yield
-    assert not directory.exists(), "the archive's directory was made again on the wrong disk"
+    assert not list(directory.iterdir()), "the archive was continued on the wrong disk"
     aside.rename(directory)
 
 

@@ -100,6 +100,17 @@ def test_purge_keeps_writes_that_could_not_be_archived(cluster: Cluster, archive
     assert archived_keys(archive) == {"keys/late"}
 
 
+def test_a_change_warns_if_the_previous_archive_lacks_writes(cluster: Cluster, archive: Path) -> None:
+    wait_archived(cluster)
+    with unmounted(archive):
+        z("put", "keys/late", "1")
+        changed = in_process("config", "set", "archive", f"{archive}-2")
+    assert f"may NOT be in the previous archive {archive} (" in changed.stderr
+    cluster.down(TIMEOUT_S)
+    assert "may NOT" not in in_process("config", "set", "archive", str(archive)).stderr
+    assert f"may NOT be in the previous archive {archive} (" in z("up", "--archive", "").stderr
+
+
 def test_a_private_cluster_changes_its_archive_and_completes_it_on_closing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -108,7 +119,8 @@ def test_a_private_cluster_changes_its_archive_and_completes_it_on_closing(
         monkeypatch.setenv("ZCLUSTER_NAME", str(cluster.directory))
         wait_archived(cluster)
         client.kv.put("keys/a", b"")
-        assert in_process("config", "set", "archive", "").returncode == 0
+        switched_off = in_process("config", "set", "archive", "")
+        assert (switched_off.returncode, "may NOT" in switched_off.stderr) == (0, False)
         assert (cluster.identity("archiver"), cluster.status()["archive"]) == (None, None)
         assert in_process("config", "set", "archive", "second").returncode == 0
         client.kv.put("keys/b", b"")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zcluster.admin.archiving import prepare_archive
 from zcluster.archive.s3 import check_variables, split_address
 from zcluster.archive.target import open_target
 from zcluster.errors import InvalidInput, StorageError
@@ -27,6 +28,17 @@ def test_a_vanished_directory_is_neither_empty_nor_made_again(tmp_path):
         with pytest.raises(StorageError, match="mounted"):
             use()
     assert not (tmp_path / "unmounted").exists()
+
+
+def test_an_empty_mount_point_is_refused_until_it_is_set_again(tmp_path):
+    target = open_target(str(tmp_path), needs_marker=True)
+    prepare_archive({"archive": tmp_path}, None, current=str(tmp_path))
+    for use in (lambda: target.create("a/b", b""), lambda: list(target.read("a/b")), target.children):
+        with pytest.raises(StorageError, match="mounted"):
+            use()
+    prepare_archive({"archive": tmp_path}, None)
+    assert target.create("a/b", b"")
+    assert target.children() == ["a"]
 
 
 @pytest.mark.parametrize(

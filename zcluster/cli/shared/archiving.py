@@ -1,9 +1,10 @@
-"""Tell the user about the archive when a cluster starts or stops."""
+"""Tell the user about the archive when a cluster starts or stops, or gets another archive."""
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from zcluster.cli.shared.app import App
@@ -44,6 +45,39 @@ def warn_of_incomplete_archive(app: App, spec: ClusterSpec) -> None:
 
     if spec.path.exists() and (warning := describe_incomplete(spec)):
         app.warn(warning)
+
+
+@contextmanager
+def watching_previous_archive(app: App) -> Iterator[None]:
+    """Warn if the block ends the use of an archive that may lack writes from before the block."""
+    before = _find_spec(app.name)
+    if before is None or not before.settings.archive:
+        yield
+        return
+    from zcluster.system import archive_control, archive_progress
+
+    began_ms = int(time.time() * 1000)
+    was_complete = archive_control.is_complete(before)
+    try:
+        yield
+    finally:
+        after = _find_spec(app.name)
+        is_changed = after is not None and after.settings.archive != before.settings.archive
+        progress = archive_progress.read(before.path, before.settings.archive)
+        is_finished = progress is not None and progress.complete_ms >= began_ms
+        if is_changed and not (was_complete or is_finished):
+            reason = f" ({progress.error})" if progress is not None and progress.error else ""
+            app.warn(f"the last writes may NOT be in the previous archive {before.settings.archive}{reason}")
+
+
+def _find_spec(name: str) -> ClusterSpec | None:
+    """Return a cluster's description, or None if it is absent or damaged."""
+    from zcluster.config import find_directory, load_spec
+    from zcluster.errors import Error
+
+    with suppress(Error, OSError):
+        return load_spec(find_directory(name))
+    return None
 
 
 def plan_stop(app: App, name: str, timeout: float) -> str:
