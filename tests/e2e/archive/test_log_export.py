@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from pathlib import Path
 
@@ -48,7 +49,8 @@ def test_unarchived_entries_outlast_checkpoints_and_restarts_up_to_a_bound(tmp_p
         first = cluster.checkpoint()["n1"] + 1
         write_segments(cluster, HELD_SEGMENTS // 2)
         before = read_log(spec, first)
-        assert before.count(b"value ") == HELD_SEGMENTS // 2
+        numbers = set(map(int, re.findall(rb"value (\d+)", before)))  # a slow write is sent, and logged, again
+        assert numbers == set(range(HELD_SEGMENTS // 2))
 
         cluster.restart("n1")
         assert read_log(spec, first).startswith(before)
