@@ -88,12 +88,15 @@ class BaseKeeper:
         """Choose a job. After a failure they take turns: a full target needs retention before it takes a base."""
         head = self._writer.head
         jobs: list[Callable[[], Conclusion]] = []
-        if reason := self._reason_for_base(release):
-            jobs.append(partial(self._store, reason, release))
-        if base := retention.next_oldest_base(head, self._ledger, self._host.wall_ms(), self._keep_ms):
-            jobs.append(partial(self._verify, base))
         if head.bases and not self._is_swept:
             jobs.append(partial(self._sweep, head))
+        if base := retention.next_oldest_base(head, self._ledger, self._host.wall_ms(), self._keep_ms):
+            jobs.append(partial(self._verify, base))
+        reason = self._reason_for_base(release)
+        if reason == "age":  # it can wait. Under a short retention it is always due, and nothing would be deleted
+            jobs.append(partial(self._store, reason, release))
+        elif reason:
+            jobs.insert(0, partial(self._store, reason, release))
         return jobs[self.failures % len(jobs)] if jobs else None
 
     def _reason_for_base(self, release: str) -> str | None:

@@ -173,6 +173,24 @@ def test_retention_keeps_a_week_and_deletes_the_rest(world):
     assert len(world.target.objects) <= 18
 
 
+def test_retention_has_its_turn_if_a_base_is_always_due(world):
+    store_base = world.store_base
+
+    def store_slowly(target, history):
+        base = store_base(target, history)
+        world.write()
+        world.now += KEEP
+        world.archiver.step()
+        return base
+
+    world.store_base = store_slowly
+    world.now += DAY
+    for _ in range(30):
+        world.step()
+    assert world.events.count("age") > 5
+    assert sum(name.endswith(".zb") for name in world.target.objects) <= 3
+
+
 def test_a_clock_that_jumps_ahead_removes_nothing(world):
     world.pass_days(3, world.write)
     world.wall_offset += 365 * DAY
