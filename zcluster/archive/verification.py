@@ -6,14 +6,33 @@ on from the next intact base. One state is in memory at a time.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 from zcluster.archive.format import Base, Chain, base_name
 from zcluster.archive.history import History, Moment
-from zcluster.archive.reading import base_names, missing
+from zcluster.archive.reading import base_names, missing, read_histories
 from zcluster.archive.replay import Source, damage_text, replay_from
 from zcluster.archive.target import Target
 from zcluster.errors import DamagedBackup
+
+RECHECKS_MAX: Final = 3
+
+
+def check_beside_retention(
+    target: Target, history: History, check: Callable[[History], list[str]]
+) -> tuple[History, list[str]]:
+    """Return the checked history and its problems. Start over if retention may have caused them meanwhile."""
+    problems = check(history)
+    for _ in range(RECHECKS_MAX):
+        if not problems:
+            break
+        present = next((one for one in read_histories(target) if one.name == history.name), history)
+        if present.head.bases[:1] == history.head.bases[:1]:
+            break
+        history = present
+        problems = check(history)
+    return history, problems
 
 
 def evident_problems(target: Target, history: History) -> list[str]:

@@ -32,7 +32,7 @@ def archive(app: App, address: str | None, replays: bool) -> None:
     from zcluster.archive.reading import read_histories
     from zcluster.archive.replay import Source
     from zcluster.archive.target import open_target
-    from zcluster.archive.verification import evident_problems, verify
+    from zcluster.archive.verification import check_beside_retention, evident_problems, verify
 
     if address is None:
         address = app.cluster().spec.settings.archive
@@ -40,15 +40,20 @@ def archive(app: App, address: str | None, replays: bool) -> None:
         raise click.UsageError(f"name an archive, or give the cluster one: {app.command} config set archive PLACE")
     target, progress = open_target(address), progress_lines(app)
     progress(f"reading {target.address}")
-    histories = read_histories(target, progress)
+
+    def check(history: History) -> list[str]:
+        if not replays:
+            return evident_problems(target, history)
+        with staging_directory(config.home()) as scratch:
+            return verify(Source(target, history, scratch, progress))
+
+    histories = []
     problems = []
-    for history in histories:
+    for found in read_histories(target, progress):
+        history, its_problems = check_beside_retention(target, found, check)
         _show(app, history)
-        if replays:
-            with staging_directory(config.home()) as scratch:
-                problems += verify(Source(target, history, scratch, progress))
-        else:
-            problems += evident_problems(target, history)
+        histories.append(history)
+        problems += its_problems
     if replays and not any(history.ranges() for history in histories):
         problems.append(f"{target.address} has no base, so nothing can be restored")
     described = [_fields(history) for history in histories]

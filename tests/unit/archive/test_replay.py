@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from tests.unit.archive.recorder import START_MS, Recorder
 from zcluster.admin.restore import check_backup, seed_from_archive
 from zcluster.archive import format as layout
-from zcluster.archive import reading
+from zcluster.archive import reading, retention
 from zcluster.archive.directory import DirectoryTarget
 from zcluster.archive.history import Moment, time_text
 from zcluster.archive.replay import Source, replayed
-from zcluster.archive.verification import verify
+from zcluster.archive.verification import check_beside_retention, verify
 from zcluster.base.wire import OP_PUT
 from zcluster.errors import DamagedBackup, FormatTooNew, InvalidInput
 from zcluster.streams.operations import CONFIGURE, TRIM
@@ -191,6 +191,19 @@ def test_a_newer_format_is_not_taken_for_damage(archive):
     archive.update(format=layout.ARCHIVE_FORMAT + 1)
     with pytest.raises(FormatTooNew):
         restore(archive)
+
+
+def test_retention_during_a_verification_is_no_damage(archive):
+    def check(history):
+        return verify(Source(archive.target, history, archive.root.parent, reading.silent))
+
+    (earlier,) = reading.read_histories(archive.target)
+    archive.head = retention.starting_at(archive.head, archive.head.bases[1], earlier.logs)
+    archive.update()
+    retention.sweep(archive.target, archive.head)
+    assert check(earlier)
+    history, found = check_beside_retention(archive.target, earlier, check)
+    assert (history.head, found) == (archive.head, [])
 
 
 def test_verification_finds_a_base_that_the_log_does_not_lead_to(archive):
