@@ -7,6 +7,7 @@ proposes each few of them at once takes the processors away from the rest. So it
     callers are due     several that were answered a moment ago have not called again
     they are held up    several threads wait for a processor, so a pause leaves none idle
     frames keep coming  at least one for each pause so far
+    the disk is fast    during a slow sync, frames gather anyway
     time is left        the first frame waits no longer than `wait_max`
 
 A few callers fail the first test. Callers that sleep between calls, or have enough processors, fail the second.
@@ -24,6 +25,7 @@ from zcluster.node.requests import Waiter
 
 FRAMES_PER_DUE_CALLER: Final = 4
 """More frames do not wait for each caller that is due. The last callers then run while the entry is replicated."""
+SLOW_SYNC: Final[Nanoseconds] = 3 * MS
 GATHERED_BYTES_MAX: Final = 64 << 10
 """Frames of this total size are worth an entry, however few they are."""
 
@@ -55,11 +57,13 @@ class Gathering:
         run_queue: Returns the number of the machine's threads that wait for a processor.
 
     Attributes:
+        last_sync: The duration of the log's latest sync. The loop keeps this up to date.
         pause_ends: When to call `holds` again, or NEVER if no frames are held. The loop may ignore input until then.
     """
 
     def __init__(self, run_queue: Callable[[], int] = no_run_queue, limits: GatheringLimits | None = None) -> None:
         self.pause_ends: Nanoseconds = NEVER
+        self.last_sync: Nanoseconds = 0
         self._run_queue = run_queue
         self._limits = limits or GatheringLimits()
         self._due_until: OrderedDict[bytes, Nanoseconds] = OrderedDict()  # by client, earliest first
@@ -103,4 +107,4 @@ class Gathering:
             due_until.popitem(last=False)
         if frames <= self._pauses or len(due_until) < max(self._limits.callers_min, frames // FRAMES_PER_DUE_CALLER):
             return False
-        return self._run_queue() >= self._limits.callers_min
+        return self.last_sync < SLOW_SYNC and self._run_queue() >= self._limits.callers_min

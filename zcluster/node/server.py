@@ -410,6 +410,7 @@ class Server:
         if completion.seq != self._persisted_seq:
             self._persisted_seq = completion.seq
             self._stuck_since = now if completion.seq < self._submitted_seq else NEVER
+            self.replica.gathering.last_sync = completion.last_sync_ns
             self.replica.persisted(completion.seq, now)
         if completion.error is not None:
             raise completion.error

@@ -12,7 +12,7 @@ import pytest
 from tests.unit.node.scripted import META0, A, B, ScriptedCore, effects, make, refusal
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
-from zcluster.node.gathering import GATHERED_BYTES_MAX, Gathering, GatheringLimits
+from zcluster.node.gathering import GATHERED_BYTES_MAX, SLOW_SYNC, Gathering, GatheringLimits
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.server import Poller
@@ -70,6 +70,12 @@ def test_frame_does_not_wait_for_callers_that_stay_away() -> None:
 @pytest.mark.parametrize(("frames", "size_bytes"), [(5 * len(CROWD), 100), (1, GATHERED_BYTES_MAX)])
 def test_large_entry_does_not_wait(frames: int, size_bytes: int) -> None:
     assert not after_answers().holds(frames, size_bytes, 0)
+
+
+def test_frame_does_not_wait_after_a_slow_sync() -> None:
+    gathering = after_answers()
+    gathering.last_sync = SLOW_SYNC
+    assert not gathering.holds(1, 100, 0)
 
 
 def test_pause_without_a_frame_ends_the_wait_for_good() -> None:
