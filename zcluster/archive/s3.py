@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from zcluster.errors import InvalidInput, StorageError
 
@@ -16,6 +17,12 @@ REQUEST_S: Final = 30.0
 """The time limit of one request. None carries much more than PART_BYTES, unless a base exceeds PARTS_MAX of them."""
 PART_BYTES: Final = 8 << 20
 PARTS_MAX: Final = 10_000
+SILENCE_S: Final = 2.0
+"""A first attempt ends after this long without an answer, so that a dead connection does not use up the ten seconds."""
+SMALL_BYTES: Final = 1 << 20
+"""A larger upload gets no such attempt, because the server is silent while it receives."""
+
+T = TypeVar("T")
 
 _KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _CREDENTIALS: Final = (
@@ -88,23 +95,41 @@ class S3Target:
         except ImportError:
             raise InvalidInput("an archive in S3 needs the extra `s3`: pip install obstore") from None
         self.address = address.removesuffix("/")
+        new_store = partial(
+            S3Store,
+            bucket,
+            prefix=prefix or None,
+            config=_checked_config(os.environ),
+            disable_bulk_delete=True,  # some providers lack it
+        )
+        options = {"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)}
         with self._translating("open", ""):
-            self._store = S3Store(
-                bucket,
-                prefix=prefix or None,
-                config=_checked_config(os.environ),
-                disable_bulk_delete=True,  # some providers lack it
-                client_options={"allow_http": True, "timeout": timedelta(seconds=REQUEST_S)},
+            self._store = new_store(
+                client_options=options,
                 retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=REQUEST_S / 3)},
             )
+            self._impatient_store = new_store(
+                client_options={**options, "read_timeout": timedelta(seconds=SILENCE_S)},
+                retry_config={"max_retries": 0},
+            )
+
+    def _send(self, request: Callable[[Any], T], upload_bytes: int = 0) -> T:
+        """Make a request of a store. If the first attempt stalls or fails, repeat it with the full time limit."""
+        from obstore.exceptions import GenericError
+
+        if upload_bytes <= SMALL_BYTES:
+            with suppress(GenericError):
+                return request(self._impatient_store)
+        return request(self._store)
 
     def create(self, name: str, content: bytes | Path) -> bool:
         from obstore.exceptions import AlreadyExistsError
 
         with self._translating("write", name), suppress(AlreadyExistsError):
-            if isinstance(content, Path) and content.stat().st_size > PART_BYTES:
+            size_bytes = content.stat().st_size if isinstance(content, Path) else len(content)
+            if isinstance(content, Path) and size_bytes > PART_BYTES:
                 return self._create_in_parts(name, content)
-            self._store.put(name, content, mode="create")
+            self._send(lambda store: store.put(name, content, mode="create"), size_bytes)
             return True
         return False
 
@@ -122,7 +147,7 @@ class S3Target:
 
     def replace(self, name: str, content: bytes) -> None:
         with self._translating("write", name):
-            self._store.put(name, content, use_multipart=False)
+            self._send(lambda store: store.put(name, content, use_multipart=False), len(content))
 
     def read(self, name: str) -> Iterator[bytes]:
         with self._translating("read", name):
@@ -135,18 +160,24 @@ class S3Target:
         raise FileNotFoundError(name)
 
     def _pieces(self, name: str) -> Iterator[bytes]:
-        answer = self._store.get(name)
-        size_bytes = answer.meta["size"]
+        def size_and_small_content(store: Any) -> tuple[int, bytes]:
+            answer = store.get(name)
+            size = answer.meta["size"]
+            return size, bytes(answer.bytes()) if size <= PART_BYTES else b""
+
+        def part(start: int, store: Any) -> bytes:
+            return bytes(store.get_range(name, start=start, end=min(start + PART_BYTES, size_bytes)))
+
+        size_bytes, content = self._send(size_and_small_content)
         if size_bytes <= PART_BYTES:
-            yield bytes(answer.bytes())
+            yield content
             return
-        del answer  # one request for all of it might exceed the time limit
-        for start in range(0, size_bytes, PART_BYTES):
-            yield bytes(self._store.get_range(name, start=start, end=min(start + PART_BYTES, size_bytes)))
+        for start in range(0, size_bytes, PART_BYTES):  # one request for all of it might exceed the time limit
+            yield self._send(partial(part, start))
 
     def children(self, folder: str = "") -> list[str]:
         with self._translating("list", folder):
-            listed = self._store.list_with_delimiter(folder or None)
+            listed = self._send(lambda store: store.list_with_delimiter(folder or None))
         names = [*listed["common_prefixes"], *(found["path"] for found in listed["objects"])]
         return sorted(name.rpartition("/")[2] for name in names if name != folder)
 
@@ -161,10 +192,11 @@ class S3Target:
         try:
             yield
         except (BaseError, OSError, NotImplementedError) as error:
-            raise StorageError(
-                f"cannot {action} {self.address}/{name}: {_reason(error)}; check the bucket, the credentials, "
-                "AWS_REGION and AWS_ENDPOINT_URL"
-            ) from None
+            reason = _reason(error)
+            advice = "check the bucket, the credentials, AWS_REGION and AWS_ENDPOINT_URL"
+            if reason == "NotImplemented":
+                advice = "the server must support If-None-Match on a put"
+            raise StorageError(f"cannot {action} {self.address}/{name}: {reason}; {advice}") from None
 
 
 def _reason(error: Exception) -> str:

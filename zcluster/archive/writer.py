@@ -112,7 +112,7 @@ class HistoryWriter:
         tip = Tip(anchor, log_digest(data))
         self._announce(tip)
         name = log_name(history, entries[0].index)
-        if not self.target.create(name, data):
+        if not self.target.create(name, data) and self._read(name) != data:  # a repeated request finds its own log
             raise StorageError(f"{self.target.address}: {name} exists already")
         chain = self.chain.extended(entries, tip.digest)
         self.publish(with_last_chain(self.head, replace(chain, until_ms=until_ms or chain.until_ms)))
