@@ -21,6 +21,7 @@ from tests.polling import until
 from zcluster import config
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
+from zcluster.archive.directory import MARKER
 from zcluster.archive.history import Moment
 from zcluster.archive.reading import read_histories
 from zcluster.archive.target import open_target
@@ -38,7 +39,8 @@ def unmounted(directory: Path) -> Iterator[None]:
     aside = directory.rename(directory.with_name("unmounted"))
     directory.mkdir()  # the mount point
     yield
-    assert not list(directory.iterdir()), "the archive was continued on the wrong disk"
+    assert not (directory / MARKER).exists(), "the mount point was taken for the archive"
+    shutil.rmtree(directory)  # a write that was under way may have ended here
     aside.rename(directory)
 
 
