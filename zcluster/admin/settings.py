@@ -28,8 +28,10 @@ from zcluster.platform.clock import monotonic
 from zcluster.status.capacities import describe_due_restarts
 from zcluster.status.records import Status
 from zcluster.system import guests, run_files
-from zcluster.system.deployments import ARCHIVER
+from zcluster.system.deployments import ARCHIVER, read_valid
 from zcluster.system.setting_changes import BY_RESTART, BY_SCALING, NEVER, WHILE_STOPPED, with_changes
+from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.queries import PROTOCOL_FIELD
 
 CHANGES_SETTINGS: Final = "changes_settings"
 """The field by which a supervisor's status shows that it knows the request `configure`."""
@@ -161,6 +163,7 @@ def _check_ready(cluster: Cluster, setting: str) -> None:
 
     Raises:
         NotSupported: A node still runs a release that cannot change settings.
+        Conflict: The restarts would leave deployed modules with a router or workers of another task protocol.
         NoQuorum: No majority of the nodes is reachable.
         Degraded: The change needs every node, and one does not answer or is being repaired.
     """
@@ -172,10 +175,18 @@ def _check_ready(cluster: Cluster, setting: str) -> None:
             f"nothing was changed, because an older zcluster still runs {' '.join(older)}; upgrade it without "
             f"downtime, then try again: {command} restart"
         )
+    restarted_kinds = BY_RESTART.get(setting, ())
+    affects_tasks = "router" in restarted_kinds or "worker" in restarted_kinds
+    has_other_protocol = status.router is not None and status.router.sent.get(PROTOCOL_FIELD) != PROTOCOL
+    if affects_tasks and has_other_protocol and read_valid(cluster.directory):
+        raise Conflict(
+            "nothing was changed, because the cluster runs another version of zcluster, and restarting only a part "
+            f"of it would stop the deployed jobs; restart the nodes first: {command} restart"
+        )
     if not status.quorum:
         problems = text(status.summary, command)
         raise NoQuorum(f"nothing was changed, because there is no quorum: {problems}").because(status.summary)
-    if "replica" in BY_RESTART.get(setting, ()):
+    if "replica" in restarted_kinds:
         _check_all_answer(cluster, status, "nothing was changed")
     elif all(reply.cluster_version < LIMITS_SINCE for reply in status.replies.values()):
         _check_all_answer(cluster, status, "nothing was changed")  # the upgrade waits for every node

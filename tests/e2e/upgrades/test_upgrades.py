@@ -71,6 +71,8 @@ def test_the_previous_release_is_upgraded_in_place_while_it_runs(tmp_path: Path,
         assert installation.python("-c", REFUSED).split() == ["True", "True"]
         with pytest.raises(AssertionError, match="shop was not restarted"):
             installation.command("restart", "jobs")
+        with pytest.raises(AssertionError, match="would stop the deployed jobs"):
+            installation.command("config", "set", "queue_max", "5000")
         assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS.printed_version
         payment = client.jobs.enqueue("shop:pay")
         until(lambda: payment.info().progress, WAIT_S)
