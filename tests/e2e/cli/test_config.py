@@ -77,7 +77,8 @@ def changed(name: str, value: object) -> dict:
 def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(start, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         gateway = {"gateway_host": "localhost", "gateway": probe.getsockname()[1]}
-    walked = [*AT_ONCE, *BY_RESTART, *gateway, *BY_SCALING, *WHILE_STOPPED, *REFUSED]
+    archive = {"archive_keep_seconds": 86400, "archive": str(tmp_path / "archive")}
+    walked = [*AT_ONCE, *archive, *BY_RESTART, *gateway, *BY_SCALING, *WHILE_STOPPED, *REFUSED]
     assert sorted(walked) == sorted(Settings.__struct_fields__)
     while_stopped = {**WHILE_STOPPED, "group": str(tmp_path.stat().st_gid)}
     cluster = start(workers=1, engine="paxos")
@@ -103,6 +104,8 @@ def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(sta
         for name, value in gateway.items():
             assert changed(name, value)["applied"] == "restart"
         socket.create_connection(("localhost", gateway["gateway"])).close()
+        for name, value in archive.items():
+            assert changed(name, value)["applied"] == "at_once"
         for name, value in BY_SCALING.items():
             assert changed(name, value)["applied"] == "scale"
     for name, value in REFUSED.items():
@@ -118,7 +121,7 @@ def test_every_setting_changes_on_a_cluster_with_data_or_is_refused_in_words(sta
     up("default", {})
     restarted_values = {name: value for name, (value, _) in BY_RESTART.items()}
     expected = AT_ONCE | restarted_values | BY_SCALING | while_stopped | {"engine": "paxos", "accept_quorum": 0}
-    assert json.loads(in_process("config", "get", "--json").stdout)["settings"] == expected | gateway
+    assert json.loads(in_process("config", "get", "--json").stdout)["settings"] == expected | gateway | archive
     with cluster.connect() as client:
         assert client.kv.list("") == {"kept": b"value", "k" * 5000: large}
         assert [record.value for record in client.stream("s").read()] == [b"record", large]
