@@ -59,6 +59,7 @@ def test_every_restored_moment_equals_the_model(
 
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", server.secret)
         outputs.append(in_process("-c", "shop", "up"))
+        assert "archiver started again" in outputs[-1].stdout
         os.kill(cluster.control.status().pid, signal.SIGKILL)
         outputs.append(z("-c", "shop", "status", env=stale_shell))  # the new supervisor takes the archiver's keys
         survive_disaster(cluster, server.killed, seed, tmp_path)

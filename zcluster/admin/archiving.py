@@ -80,9 +80,14 @@ def hand_over_credentials(access: Access, address: str) -> bool:
     return bool(reply["changed"])
 
 
-def renew_archiver(access: Access) -> None:
-    """Have a running cluster's archiver run with this process's credentials, under a supervisor that knows it."""
+def renew_archiver(access: Access) -> bool:
+    """Have a running cluster's archiver run with this process's credentials, under a supervisor that knows it.
+
+    Return whether it was restarted for them.
+    """
     if access.control.status().archiver is None:
         access.control.take_over_from_older_release(ARCHIVER)
-    if hand_over_credentials(access, access.spec.settings.archive):
+    has_new_credentials = hand_over_credentials(access, access.spec.settings.archive)
+    if has_new_credentials:
         access.control.call("restart", targets=[ARCHIVER], timeout=20)
+    return has_new_credentials

@@ -40,6 +40,7 @@ from zcluster.status.records import FORMAT
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
+from zcluster.system.deployments import ARCHIVER
 from zcluster.system.setting_changes import with_changes
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
 
@@ -171,16 +172,16 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
         paused_runners.append(supervisor.gateway.name)
     if supervisor.archiver is not None and supervisor.archiver.paused:
         paused_runners.append(supervisor.archiver.name)
-    down = [p.name for p in processes if p.kind == "replica" and p.state in ("down", "failed")]
+    started = [p.name for p in processes if p.kind == "replica" and p.state in ("down", "failed")]
     paused = [p.name for p in processes if p.paused] + paused_runners
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
     cluster.resume(",".join(["all", "router", *paused_runners]))
     if any(reply.faults for reply in look(cluster, measured=False).replies.values()):
         cluster.heal()
     cluster.start("all")
-    if cluster.spec.settings.archive:
-        renew_archiver(cluster)
-    return {"started": down, "resumed": [name for name in paused if name not in of_paused_nodes]}
+    if cluster.spec.settings.archive and renew_archiver(cluster):
+        started.append(ARCHIVER)
+    return {"started": started, "resumed": [name for name in paused if name not in of_paused_nodes]}
 
 
 def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: bool) -> dict[str, Any]:
