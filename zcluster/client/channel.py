@@ -617,8 +617,9 @@ class Channel:
         if self._watchers.pop(descriptor, None) is not None and not self.closed:
             self._inner.unregister(descriptor)
 
+    @shielded
     def send(self, key: int, parts: Sequence[Part]) -> bool:
-        """Send one message to `key` without blocking. Needs the lock, and hence a shielded caller.
+        """Send one message to `key` without blocking. Needs the lock.
 
         Returns:
             False if nothing was sent, because the key is not connected, its queue is full, or the channel is closed or

@@ -219,6 +219,8 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
         progress: Any,
         planted: Callable[[Manifest], None],
         copying: Any,
+        replaying: Any,
+        warn: Any,
     ) -> None:
         if made:
             planted(MANIFEST)

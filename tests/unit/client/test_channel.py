@@ -16,6 +16,7 @@ import pytest
 from tests.unit.client.echo_server import TIMEOUT_S, Echo
 from zcluster.base.types import MS, NEVER
 from zcluster.client.channel import Channel, Waiters
+from zcluster.client.shield import shielded
 from zcluster.errors import Closed
 
 
@@ -51,6 +52,7 @@ class Client:
     def _on_writable(self, key: int) -> None:
         self.writable.append(key)
 
+    @shielded  # like all code that takes the lock: on Python 3.14, an exception can leave `with` holding it
     def send(self, *parts: bytes, key: int = 1) -> bool:
         with self.channel.lock:
             return self.channel.send(key, list(parts))
