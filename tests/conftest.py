@@ -30,6 +30,9 @@ os.environ.pop("FORCE_COLOR", None)
 if len(os.path.realpath(tempfile.gettempdir())) > len("/private/tmp"):
     tempfile.tempdir = os.environ["TMPDIR"] = os.path.realpath("/tmp")
 
+# Many tests start pytest again, which would spend a second on importing plugins that no test uses.
+os.environ.setdefault("PYTEST_ADDOPTS", "-p no:schemathesis -p no:huggingface_hub")
+
 # No library that a test starts reports to its maker.
 os.environ.update(
     DO_NOT_TRACK="1",
