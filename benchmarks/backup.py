@@ -39,7 +39,8 @@ DURATION, P99 = "duration, s", f"p99 of puts by {CALLERS} callers, ms"
 
 ARCHIVED = "zcluster-archive"
 ARCHIVED_SECONDS = 15
-SHORT_LOG, LONG_LOG = 100_000, 1_000_000
+SHORT_LOG, LONG_LOG = 300_000, 3_000_000
+"""A shorter log does not fill a restore's buffers, or the store's history of 100,000 changes."""
 PIPELINE_PUTS, PIPELINES = 1_000, 4
 
 PUTS = f"puts per second for {ARCHIVED_SECONDS} s, 256 callers"
