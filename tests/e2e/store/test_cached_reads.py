@@ -109,16 +109,19 @@ def test_every_kind_of_change_is_seen_at_once(cluster, client, sent):
             until(lambda: is_served_from_a_copy(client, key, sent))
 
 
-def test_a_small_new_value_needs_no_message_either(client, sent):
+def test_a_small_new_value_needs_no_message_either(sent):
+    """One node, because a client rightly asks the cluster if a follower writes the row between its two looks."""
+
     async def get():
         return await client.aio.kv.get("small", consistency="cached")
 
-    for number in range(20):
-        if number == 10:
-            sent.clear()
-        client.kv.put("small", b"%d" % number)
-        assert cached(client, "small") == asyncio.run(get()) == b"%d" % number
-    assert not sent
+    with zcluster.LocalCluster(nodes=1, workers=0) as single, single.connect() as client:
+        for number in range(20):
+            if number == 10:
+                sent.clear()
+            client.kv.put("small", b"%d" % number)
+            assert cached(client, "small") == asyncio.run(get()) == b"%d" % number
+        assert not sent
 
 
 def test_async_gets_have_copies_and_let_other_tasks_run(client, sent):
