@@ -96,6 +96,10 @@ def _keep_imported(importer: str, names: set[str]) -> None:
         _kept[name] = module
 
 
+# Packages import `typing` before the hook is there, and msgspec refuses the annotations of a second copy.
+_keep_imported(__name__, {"typing"})
+
+
 def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
     """Find a removed module, or a new one of zcluster, which is then kept. Return None for all others."""
     search = (get_ident(), name)
