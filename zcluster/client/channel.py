@@ -657,6 +657,15 @@ class Channel:
             if self.on_damage is not None:
                 self.on_damage()
 
+    def release_leaked_lock(self) -> None:
+        """Release the lock after an exception, on a thread that should no longer hold it.
+
+        Python 3.14 can deliver another thread's exception between the acquiring of `with lock` and its block, and then
+        releases nothing (CPython issue 148874).
+        """
+        while self._is_locked_here():
+            self.lock.release()
+
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     @shielded
@@ -708,6 +717,7 @@ class Channel:
         """Make sure that some thread drives, after an exception that may have cut the handover short."""
         self._waiting_threads.discard(me)
         if self._forks == liveness.forks:
+            self.release_leaked_lock()
             with self.lock:
                 self._waiters.leave_thread(me)
                 if self._driver in (me, 0):

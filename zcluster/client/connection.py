@@ -240,29 +240,37 @@ class ThreadConnection(Connection):
         channel = self.channel
         if channel.postpones(self.with_session, action):
             return
-        with channel.lock:
-            try:
-                now = monotonic_ns()
-                action(self.session, now)
-                self._flush(now)
-            except BaseException as error:
-                channel.report_damage(error)
-                raise
-            finally:
-                channel.kick()
+        try:
+            with channel.lock:
+                try:
+                    now = monotonic_ns()
+                    action(self.session, now)
+                    self._flush(now)
+                except BaseException as error:
+                    channel.report_damage(error)
+                    raise
+                finally:
+                    channel.kick()
+        except BaseException:
+            channel.release_leaked_lock()
+            raise
 
     @shielded
     def _call(self, timeout: float, queue: Callable[..., None], request: Op | Ops, *details: int) -> Any:
         """Put a request into the session with `queue`, one of the session's methods, and wait for its result."""
         span_ns, slot, channel = timeout_ns(timeout), Slot(), self.channel
-        with channel.lock:
-            try:
-                now = monotonic_ns()
-                queue(request, slot, now + span_ns, *details)
-                self._flush(now)
-            except BaseException as error:
-                channel.report_damage(error)
-                raise
+        try:
+            with channel.lock:
+                try:
+                    now = monotonic_ns()
+                    queue(request, slot, now + span_ns, *details)
+                    self._flush(now)
+                except BaseException as error:
+                    channel.report_damage(error)
+                    raise
+        except BaseException:
+            channel.release_leaked_lock()
+            raise
         try:
             channel.wait_until(slot.is_done, now + span_ns + GRACE_NS)
         except Closed:
