@@ -1,7 +1,7 @@
 """A pytest plugin that chooses tests: the quick run of plain `bin/test`, and a run that continues an earlier one.
 
-`--quick` keeps the unit tests that are not marked `slow`, and the tests in CHOSEN. All of them must pass with only the
-`test` extra of pyproject.toml installed.
+`--quick` keeps the unit tests that are not marked `slow` or listed in NEED_NUMPY, and the tests in CHOSEN. All of them
+must pass with only the `test` extra of pyproject.toml installed.
 `--passed FILE` leaves out the tests that the file lists, and adds each test that passes to it.
 """
 
@@ -12,6 +12,14 @@ from pathlib import Path
 import pytest
 
 UNIT = "tests/unit/"
+NEED_NUMPY = {
+    "tests/unit/jobs/test_results.py",
+    "tests/unit/mapreduce/test_keys.py",
+    "tests/unit/mapreduce/test_steps.py",
+    "tests/unit/services/test_shell_calls.py",
+    "tests/unit/shipping/test_arrays.py",
+}
+"""NumPy takes 56 MB, so only the `dev` extra has it."""
 CHOSEN = {
     "store.md": [
         "e2e/faults/test_survival.py::test_kill_cycles_lose_nothing",
@@ -93,6 +101,8 @@ def pytest_ignore_collect(collection_path, config):
     if not config.option.quick or not collection_path.match("test_*.py"):
         return None
     path = collection_path.relative_to(config.rootpath).as_posix()
+    if path in NEED_NUMPY:
+        return True
     if path.startswith(UNIT) or any(test.startswith(f"{path}::") for test in _chosen_ids()):
         return None
     return True
