@@ -108,6 +108,7 @@ def follow_advice(archive, message):
 
 
 @pytest.mark.parametrize("kind", ["missing", "empty", "truncated", "extended", "flipped", "swapped"])
+@pytest.mark.slow
 def test_damage_to_any_object_is_named_with_a_time_that_works(archive, kind):
     rng = random.Random(kind)
     paths = sorted(path for path in archive.root.rglob("*") if path.is_file())

@@ -103,6 +103,7 @@ def with_event(steps, number, event):
 
 
 @pytest.mark.parametrize("event", ["interruption", "second replay"])
+@pytest.mark.slow
 def test_each_letter_comes_once_whatever_happens_after_any_step(event, monkeypatch):
     monkeypatch.setattr(replay, "MOVED_BYTES_MAX", 12)
     for number in itertools.count():
