@@ -19,7 +19,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 import zcluster
@@ -146,6 +145,8 @@ def test_the_call_command_respects_annotations_and_prints_results_and_items(clie
 
 
 def test_a_large_array_that_is_tried_again_is_as_its_caller_sent_it(client: Client) -> None:
+    import numpy as np  # the quick run imports this module without NumPy
+
     parser = client.service("Parser")
     good, bad = parser.halve(np.full(100_000, 8.0)), parser.halve("no array")
     assert good.result(WAIT_S) == 4
@@ -204,6 +205,8 @@ def test_max_ongoing_limits_async_calls_and_generators(client: Client) -> None:
 
 
 def test_threads_limits_the_libraries_of_a_replica(client: Client) -> None:
+    import numpy as np  # the quick run imports this module without NumPy
+
     def blas_threads() -> set[int]:
         import threadpoolctl
 
