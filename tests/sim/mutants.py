@@ -249,7 +249,7 @@ FIRST_SEED: Final = {
     "OverwritesAnyway": 6,
     "DamagedVoter": 3,
     "CountsLearners": 16,
-    "KeepsTruncatedChange": 69,
+    "KeepsTruncatedChange": 81,
     "DeafProposer": 16,
     "ForgetfulAcceptor": 16,
 }

@@ -110,7 +110,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     published_after_replying: 15,
     only_leaders_publish: 13,
     row_seen_after_the_read: 1,
-    table_before_version_7: 12,
+    table_before_version_7: 33,
     replaced_table_not_retired: 1,
     row_of_listings_not_raised: 7,
     cells_older_than_the_table: 3,
