@@ -26,6 +26,7 @@ CHOSEN = {
         "e2e/store/test_cached_reads.py::test_every_kind_of_change_is_seen_at_once",
         "e2e/store/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
         "e2e/interruptions/test_timers.py::test_timers_disturb_no_other_call_thread_lease_or_watch",
+        "e2e/interruptions/test_timers.py::test_an_exception_that_cannot_be_deferred_applies_no_write_twice_and_swaps_no_answer",
     ],
     "coordination.md": [
         "e2e/coordination/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"
@@ -61,7 +62,10 @@ CHOSEN = {
     ],
     "faults.md": ["e2e/faults/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
     "testing.md": ["e2e/testing/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
-    "your-process.md": ["e2e/guest/test_changes.py::test_naming_an_error_changes_nothing_and_reads_no_other_sources"],
+    "your-process.md": [
+        "e2e/guest/test_changes.py::test_naming_an_error_changes_nothing_and_reads_no_other_sources",
+        "e2e/guest/test_first_imports.py::test_the_first_import_may_happen_under_a_fake[package-patch.dict]",
+    ],
     "checking.md": ["e2e/faults/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
     "simulator.md": ["sim/test_runs.py::test_report_is_independent_of_process_count"],
     "benchmarking.md": ["e2e/cli/test_commands.py::test_bench_kv_tasks_sweep_and_compare"],
