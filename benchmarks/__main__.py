@@ -29,8 +29,8 @@ RESUME_HOURS = 3
 """After that, the machine may run at another speed."""
 TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 MAIN = "targets"
-LIMIT_S = 90
-"""For one round of one system. The longest take about 35 s."""
+LIMIT_S = 150
+"""For one round of one system. The longest take about a minute."""
 LOAD_GENERATOR = ("loops.py", "processes.py", "recorder.py")
 """The files of zcluster/bench that a baseline gets from this checkout, so that both are measured in the same way."""
 NOT_OPTIMIZED = (

@@ -153,6 +153,7 @@ EXPERIMENTS = {
     "processes": Experiment(
         processes,
         (OWN, ETCD, ONE_NODE, REDIS),
+        rounds=5,
         targets=[beside(title, ETCD, 1, main=True) for title in PROCESS_PUTS.values()],
     ),
     "one": Experiment(
