@@ -44,7 +44,10 @@ CHOSEN = {
     ],
     "pipelines.md": ["e2e/manual/test_readme.py::test_program_runs[pipelines_1]"],
     "actors.md": ["e2e/actors/test_hosting.py::test_under_random_kills_every_call_ends_and_none_runs_twice"],
-    "services.md": ["e2e/services/test_services.py::test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing"],
+    "services.md": [
+        "e2e/services/test_services.py::test_a_deploy_lets_calls_finish_and_a_broken_one_changes_nothing",
+        "integration/test_undefined_annotations.py::test_decorators_accept_undefined_names",
+    ],
     "map-reduce.md": ["e2e/tasks/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
     "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],
     "jobs.md": ["e2e/cli/test_jobs.py::test_a_job_outlives_its_job_runner_the_supervisor_and_down"],

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar
 
 from zcluster.apps.parts import Declaration, Host, Kind, Part, declare
+from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_limit
 from zcluster.streams.arguments import checked_name, checked_number
@@ -84,7 +85,7 @@ def _decorate(declaration: Consumer, function: F) -> F:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise WrongType(f"{function.__name__} is a generator, so a call would not run it; remove its `yield`")
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None)
+        read_signature(function, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise WrongType(f"zcluster.consumer calls {function.__name__} with one argument, a batch: {error}") from None
     return declare(function, declaration)

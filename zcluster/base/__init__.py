@@ -5,6 +5,7 @@ wire         the bytes of entries, frames and messages
 operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
 pickles      the standard pickler and cloudpickle, for pickles that stand alone
+signatures   the signatures of users' functions
 backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their sentences
 histogram    durations in fixed buckets

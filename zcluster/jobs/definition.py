@@ -16,6 +16,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from weakref import WeakValueDictionary
 
+from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, InvalidInput, WrongType
 from zcluster.jobs import django_tasks, options
@@ -241,7 +242,7 @@ def _check_function(function: object, spec: JobSpec) -> None:
         raise InvalidInput("a lambda has no name by which its jobs could find it; use def, or give name=")
     if spec.schedule is not None:
         try:
-            inspect.signature(function).bind()
+            read_signature(function).bind()
         except TypeError as error:
             raise InvalidInput(f"a schedule calls {function.__name__} without arguments: {error}") from None
 

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, InvalidInput, UnknownJob, WrongType
 from zcluster.jobs import definition, records
@@ -48,7 +49,7 @@ def on_failure(hook: H) -> H:
     if not inspect.isfunction(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise WrongType(f"on_failure decorates a function that is not a generator, unlike {hook!r}")
     try:
-        inspect.signature(hook).bind(None)
+        read_signature(hook).bind(None)
     except TypeError as error:
         raise InvalidInput(f"on_failure calls {hook.__name__} with one argument, a JobInfo: {error}") from None
     name = records.HOOK_PREFIX + definition.default_name(hook)

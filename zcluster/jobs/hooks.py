@@ -26,6 +26,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, get_args, overload
 
+from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs import event_loop
 from zcluster.jobs.journal import Suspend
@@ -120,7 +121,7 @@ def _register(
     if not inspect.isfunction(function):
         raise WrongType(f"{kind} decorates a function, not {function!r}; write @{kind} without parentheses")
     try:
-        inspect.signature(function).bind(*arguments)
+        read_signature(function).bind(*arguments)
     except TypeError as error:
         raise WrongType(f"{kind} calls {function.__name__}({', '.join(arguments)}): {error}") from None
     # A module that is imported again, or a cell that is run again, replaces its hooks.

@@ -9,7 +9,6 @@ when it is encoded. An argument that comes back different is refused.
 from __future__ import annotations
 
 import inspect
-import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from zcluster.base.signatures import read_signature
 from zcluster.errors import WrongType
 from zcluster.jobs.difference import ATOMS, difference
 from zcluster.jobs.packing import fill_defaults, pack, unpacker
@@ -347,12 +347,7 @@ def parameter_names(function: Callable[..., Any]) -> str:
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     """Return a callable's signature, or None if it has none. A class counts as returning its own instances."""
     try:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format
-
-            signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
-        else:
-            signature = inspect.signature(function)
+        signature = read_signature(function)
     except (TypeError, ValueError):  # some built-in functions have none
         return None
     return signature.replace(return_annotation=function) if isinstance(function, type) else signature

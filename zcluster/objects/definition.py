@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.objects.digest import ATOMS
 
@@ -90,7 +91,7 @@ class Definition:
             Exception: Whatever the class's `__init__` raises.
         """
         try:
-            inspect.signature(self.cls).bind()
+            read_signature(self.cls).bind()
         except TypeError as error:
             raise WrongType(f"{self.name}() must work without arguments ({error}); pass them to a method") from None
         except ValueError:  # a built-in class has no signature

@@ -9,6 +9,7 @@ from functools import wraps
 from typing import Any, Final, NamedTuple, TypeVar, cast, overload
 
 from zcluster.actors.handle import BATCHED
+from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer
@@ -81,7 +82,7 @@ def batched(method: F | None = None, /, *, size: int = 32, wait: Duration = 0.00
         inner = inspect.unwrap(method)
         if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
             raise InvalidInput(f"{method.__qualname__} is a generator, which cannot be batched; return a list")
-        kinds = [one.kind for one in inspect.signature(method).parameters.values()]
+        kinds = [one.kind for one in read_signature(method).parameters.values()]
         if not kinds or inspect.Parameter.VAR_POSITIONAL in kinds or inspect.Parameter.VAR_KEYWORD in kinds:
             raise InvalidInput(f"{method.__qualname__} is batched, so it needs named parameters, which get lists")
         checked = _refusing_text(method)
@@ -128,7 +129,7 @@ class BatchedMethod:
         self.size, self.wait_s = batching
         self._method = method
         self._name = name
-        self._signature = inspect.signature(method)
+        self._signature = read_signature(method)
         parameters = self._signature.parameters.values()
         self._keywords = [one.name for one in parameters if one.kind is one.KEYWORD_ONLY]
         self._positional = len(parameters) - len(self._keywords)

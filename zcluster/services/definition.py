@@ -9,6 +9,7 @@ from typing import Final, TypeVar, overload
 
 from zcluster.actors.handle import has_async_methods, method_names
 from zcluster.apps.parts import Declaration, Host, Part, declaration_of, declare
+from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
 from zcluster.config import BALANCERS, Balance
 from zcluster.errors import InvalidInput, WrongType
@@ -146,7 +147,7 @@ def _check_class(cls: object) -> None:
     if not isinstance(cls, type):
         raise WrongType(f"@zcluster.service decorates a class and takes its options by keyword, but got {cls!r:.100}")
     try:
-        inspect.signature(cls).bind()
+        read_signature(cls).bind()
     except TypeError as error:
         raise InvalidInput(
             f"a service is constructed without arguments, and {cls.__name__}() fails ({error}); "

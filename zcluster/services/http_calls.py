@@ -17,6 +17,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from zcluster.actors.connection import AS_UPLOAD
+from zcluster.base.signatures import read_signature
 from zcluster.errors import Unpicklable
 from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
 from zcluster.jobs.shell_arguments import item_converter
@@ -112,7 +113,7 @@ class Parameters:
         if self._is_batched or not hasattr(method, "__wrapped__"):
             return None
         with suppress(TypeError, ValueError):
-            return inspect.signature(method)
+            return read_signature(method)
         return None
 
     def may_shift(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

@@ -29,6 +29,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput
 from zcluster.platform import peers
 from zcluster.release.starting import same_release
@@ -210,7 +211,7 @@ def _load(policy: str, paths: Sequence[str]) -> Policy:
         raise InvalidInput(f"{getattr(module, '__file__', None) or module_name} has no function {name}") from None
     try:
         with suppress(ValueError):  # a compiled function may have no signature
-            inspect.signature(function).bind("task", "workers")
+            read_signature(function).bind("task", "workers")
         usable = not inspect.iscoroutinefunction(function)
     except TypeError:
         usable = False

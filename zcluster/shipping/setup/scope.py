@@ -13,7 +13,6 @@ from __future__ import annotations
 import ast
 import builtins
 import copy
-import inspect
 import itertools
 import os
 import pathlib
@@ -25,6 +24,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+from zcluster.base.signatures import read_signature
 from zcluster.shipping import script
 from zcluster.shipping.globals.variables import is_light
 from zcluster.shipping.pickling.modules import goes_by_value, is_library, original_name
@@ -129,7 +129,7 @@ class Scope(ast.NodeTransformer):
 
         def argument(name: str) -> Any:
             args, kwargs = given.arguments(call)
-            bound = inspect.signature(function).bind(*args, **kwargs)
+            bound = read_signature(function).bind(*args, **kwargs)
             bound.apply_defaults()
             return _copy(bound.arguments[name])
 
