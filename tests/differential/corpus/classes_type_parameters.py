@@ -19,6 +19,14 @@ def look():
     return str(aliases).replace("__mp_main__", "__main__"), Box().first([1]), len(Box.__type_params__)
 """
 )
+if sys.version_info >= (3, 13):
+    exec(
+        """
+class Table[Bound: Missing, Choice: (Missing, int), Cell = int, **Arguments = [bytes]]: ...
+def defaults():
+    return [parameter.__default__ for parameter in Table.__type_params__]
+"""
+    )
 if sys.version_info >= (3, 14):
     exec(
         """
@@ -40,5 +48,7 @@ def lazy(value: Missing) -> int:
 if __name__ == "__main__":
     with Pool(1) as pool:
         print(pool.submit(globals()["look"]).result())
+        if sys.version_info >= (3, 13):
+            print(pool.submit(globals()["defaults"]).result())
         if sys.version_info >= (3, 14):
             print(pool.submit(globals()["lazy"], 1).result())

@@ -104,7 +104,22 @@ def _reduce_new_type(kind: Any) -> Any:
 def _reduce_parameter(parameter: Any) -> Any:
     if _has_importable_name(parameter):
         return parameter.__name__
-    return type(parameter), (parameter.__name__,)
+    return functools.partial(parameter.__class__, **_default_option(parameter)), (parameter.__name__,)
+
+
+def _default_option(parameter: Any) -> dict[str, Any]:
+    """Return the keyword argument for the default of a type parameter, if it has one."""
+    if sys.version_info >= (3, 13) and parameter.has_default():
+        return {"default": _lazy_type(parameter, "__default__", Any)}
+    return {}
+
+
+def _lazy_type(owner: Any, attribute: str, fallback: Any) -> Any:
+    """Return a lazily evaluated attribute, or `fallback` if it names a type that only type checkers import."""
+    try:
+        return getattr(owner, attribute)
+    except NameError:
+        return fallback
 
 
 def _has_importable_name(value: Any) -> bool:
@@ -132,10 +147,7 @@ _unfinished_aliases: Final[dict[int, dict[str, Any]]] = {}
 def _reduce_alias(alias: Any) -> Any:
     if _has_importable_name(alias):
         return alias.__name__
-    try:
-        value = alias.__value__
-    except NameError:  # it names a type that is imported only for type checkers
-        value = Any
+    value = _lazy_type(alias, "__value__", Any)
     parameters = alias.__type_params__
     if parameters and f"{alias.__name__}[" not in repr(value):
         return functools.partial(alias.__class__, type_params=parameters), (alias.__name__, value)
@@ -212,8 +224,9 @@ def _reduce_type_variable(variable: Any) -> Any:
     """Reduce a type variable, including those of `class Box[T]`, which cloudpickle does not know."""
     if not getattr(variable, "__infer_variance__", False):
         return cloudpickle_internals.reducers()[typing.TypeVar](variable)
-    make = functools.partial(variable.__class__, bound=variable.__bound__, infer_variance=True)
-    return make, (variable.__name__, *variable.__constraints__)
+    bound = _lazy_type(variable, "__bound__", Any)
+    make = functools.partial(variable.__class__, bound=bound, infer_variance=True, **_default_option(variable))
+    return make, (variable.__name__, *_lazy_type(variable, "__constraints__", ()))
 
 
 def reduce_by_base(value: Any) -> Any:
