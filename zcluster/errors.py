@@ -90,6 +90,7 @@ class NotRunning(Error):
     """The cluster does not exist, or is stopped."""
 
     exit_code = 3
+    _host_id = ""  # the id of the cluster whose shared server took no connection, if that is the cause
 
 
 class Degraded(Error):

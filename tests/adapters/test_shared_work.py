@@ -120,6 +120,19 @@ def test_error_is_the_jobs_own_while_the_servers_answer(servers: Servers, monkey
         assert not outages.is_from_outage(error("from another cluster"), lambda: client)
 
 
+def test_failed_connection_is_an_outage_although_the_server_is_back(servers: Servers, monkeypatch) -> None:
+    monkeypatch.setattr(outages, "PROBE_S", PATIENCE_S)
+    servers.nats.kill()
+    try:
+        with zcluster.connect("a") as client, pytest.raises(zcluster.NotRunning) as raised:
+            client.stream("absent").append(b"record")
+    finally:
+        servers.nats.start()
+    with zcluster.connect("a") as own, zcluster.connect("b") as other:
+        assert outages.is_from_outage(raised.value, lambda: own)
+        assert not outages.is_from_outage(raised.value, lambda: other)
+
+
 CLOSES_ITS_CLIENT = """
 import gc, time, zcluster
 

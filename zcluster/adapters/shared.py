@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from zcluster.adapters import ADAPTERS
 from zcluster.adapters.systems import System, Systems, running_cluster
 from zcluster.config import ClusterSpec, command
-from zcluster.errors import Closed, NotSupported
+from zcluster.errors import Closed, NotRunning, NotSupported
 from zcluster.system.shared_data import read_addresses
 from zcluster.transport import liveness
 
@@ -55,7 +55,14 @@ class SharedSystem(System):
                 f"cluster {self._host.name!r} keeps its data in etcd, which has no streams; name NATS for them: "
                 f"{command(self._host.path)} up --streams {ADAPTERS['nats'].example}"
             )
-        return Nats(self.address)
+        try:
+            return Nats(self.address)
+        except NotRunning as error:
+            error._host_id = self._host.cluster_id
+            raise
+
+    def is_connect_error(self, error: BaseException) -> bool:
+        return isinstance(error, NotRunning) and error._host_id == self._host.cluster_id
 
     def open_kv(self) -> KV:
         return self._connected().open_kv()

@@ -102,6 +102,10 @@ class System:
             "or with --streams in a command"
         )
 
+    def is_connect_error(self, error: BaseException) -> bool:
+        """Return whether `error` is known to come from a failed connection to this system, by any of its clients."""
+        return False
+
     def close(self) -> None:
         """Close the connections that the constructor made. Idempotent. In a forked child, leave the parent's alone."""
 

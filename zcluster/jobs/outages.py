@@ -20,6 +20,8 @@ def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
 
     An error counts only while the store or the streams do not answer. Its other causes, such as another cluster or a
     stream that lacks servers, may never end. And after one lost answer, another run might apply a write twice.
+
+    A failed connection to the cluster's own NATS has neither risk, so it counts even if the server is back by now.
     """
     if not isinstance(error, _SYMPTOMS):
         return False
@@ -27,6 +29,8 @@ def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
         client = connect()
         if client.systems.store.spec is not None:
             return False
+        if client.systems.streams.is_connect_error(error):
+            return True
         client.kv.get(PROBED_NAME, timeout=PROBE_S)
         client.stream(PROBED_NAME).info(timeout=PROBE_S)
     except Error as probe_error:
