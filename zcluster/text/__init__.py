@@ -5,4 +5,5 @@ formatting    tables, sizes, counts and durations
 engine_words  Raft's and Paxos's own terms
 notebook      HTML views for notebooks
 addresses     addresses without their passwords
+notices       a line on the standard error of a user's program
 """

@@ -41,6 +41,7 @@ from zcluster.tasks.client.session import Session
 from zcluster.tasks.client.waiting import Dependant, WaitingCalls
 from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shared_files import ClientFiles
+from zcluster.text.notices import notify
 from zcluster.transport import liveness
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
@@ -443,8 +444,7 @@ def _report_at_exit() -> None:
 def _report_dropped(count: int, reason: str) -> None:
     if count:
         tasks = "1 unfinished task was" if count == 1 else f"{count} unfinished tasks were"
-        with suppress(OSError, ValueError, AttributeError):  # stderr is closed or gone
-            sys.stderr.write(
-                f"zcluster: {tasks} dropped because {reason}. Wait for the futures first (client.wait), or use "
-                "zcluster.Executor, which finishes its tasks.\n"
-            )
+        notify(
+            f"{tasks} dropped because {reason}. Wait for the futures first (client.wait), or use "
+            "zcluster.Executor, which finishes its tasks"
+        )

@@ -10,7 +10,6 @@ workers, so a worker that has died or is stopped drops out. Runners that another
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from typing import Final
 
@@ -18,6 +17,7 @@ from zcluster.errors import Closed
 from zcluster.platform.clock import monotonic
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import Link
+from zcluster.text.notices import notify
 
 REPEAT_S: Final = 1.0
 UNANSWERED_MAX: Final = 3
@@ -68,15 +68,14 @@ def retire(link: Link, *, unlimited: bool) -> None:
                 return
             if monotonic() >= notice_at:
                 notice_at = float("inf")
-                _notify(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
+                _report_delay(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
                 if not unlimited:
                     return
 
 
-def _notify(workers: str, unlimited: bool) -> None:
+def _report_delay(workers: str, unlimited: bool) -> None:
     if unlimited:
         text = f"waiting for the clean-up on {workers}. {_CAUSE}, or left a thread or process running. Ctrl-C ends it"
     else:
         text = f"the clean-up on {workers} is cut short after {NOTICE_S:g} s. {_CAUSE}"
-    with suppress(AttributeError, OSError, ValueError):
-        sys.stderr.write(f"zcluster: {text}.\n")
+    notify(text)
