@@ -33,6 +33,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zcluster.client.channel import close_at_exit
 from zcluster.client.shield import lock_checks, reentered, run_users_code, shielded
 from zcluster.errors import Unpicklable
 from zcluster.platform.clock import monotonic
@@ -186,6 +187,7 @@ class Program:
         self._fork_address = ""
         self._setup = SetupDescriber(self._variables, self._seeds, self._forget_calls)
         self._setup_due = True
+        self._open_pools: weakref.WeakSet[object] = weakref.WeakSet()
         self._seen_code: set[object] = set()  # of functions that were submitted since the set-up was read
         self._definition: Definition | None = None
         self._initializer_definitions: list[Definition] = []  # in every context
@@ -468,6 +470,8 @@ class Program:
             self._define_log_code()
         target = self._find_target(function)
         definitions = self._setup.definitions
+        if not self._shared:
+            self._setup.note_submitted([*target.code, *target.reads], function)
         detector = ChangeDetector()
         detector.add(self._follow([*target.code, *self._prepared_by], target.reads, target.reach, target.handles))
         if definitions is not self._setup.definitions:  # which decides what can be pickled by name
@@ -708,6 +712,7 @@ class Program:
         compared.code |= keys
         if compared.context is None and not self._setup.probe.unchanged():
             self._setup.refresh()
+        self._setup.note_submitted([*code, *reads])
         if has_inputs:
             self._setup.follow_all()
         if keys:
@@ -760,6 +765,23 @@ class Program:
             self._setup.pools += 1
             self.read_again()
             return self._own_definition()
+
+    @shielded
+    def open_pool(self, pool: object) -> None:
+        """Note that a pool has connected. If no other is open, its runners start from the program's present data."""
+        with _lock:
+            if not self._open_pools:
+                self._setup.restart()
+            self._open_pools.add(pool)
+            self.read_again()
+
+    @shielded
+    def close_pool(self, pool: object) -> None:
+        """Note that a pool takes no more tasks, and report a change that its submits may have missed."""
+        if not _holds_lock():  # as a finalizer may
+            with _lock:
+                self._open_pools.discard(pool)
+                self._setup.finish_comparing()
 
     def read_again(self) -> None:
         """Let the next submit read the whole set-up, as the first of a new client must."""
@@ -832,6 +854,13 @@ def _after_fork() -> None:
 
 
 liveness.after_fork(_after_fork)
+
+
+@close_at_exit
+def _close_pools() -> None:
+    for program in list(_programs):
+        for pool in list(program._open_pools):
+            program.close_pool(pool)
 
 
 def _dump_local_result(value: Any, keep: Keep | None, lenient: bool) -> bytes:

@@ -297,6 +297,17 @@ class ChangeDetector:
     def add_snapshot(self, taken: Snapshot) -> None:
         (self.big if taken.big else self.small).append(taken)
 
+    def has_snapshot_of(self, *values: Any) -> bool:
+        return any(taken.value is value for taken in (*self.small, *self.big) for value in values)
+
+    def take_snapshot_of(self, *values: Any) -> Snapshot | None:
+        """Stop comparing the first of these values that has a snapshot, and return that."""
+        for snapshots in (self.small, self.big):
+            for position, taken in enumerate(snapshots):
+                if any(taken.value is value for value in values):
+                    return snapshots.pop(position)
+        return None
+
     def add(self, other: ChangeDetector) -> None:
         """Track everything that `other` tracks."""
         self._names += other._names

@@ -204,8 +204,9 @@ class Reached:
             new |= values.keys() - asked
         asked |= new
         for name in new & values.keys():
-            self.detector.add_part(namespace.__getitem__, name, values[name])
             self._take(described, (name,))
+            if not described.is_rebound_in_each_process(name):
+                self.detector.add_part(namespace.__getitem__, name, values[name])
             if (name,) in described.owners and "<" in values[name].__qualname__:
                 self._take_class(described, (name,))
 

@@ -42,6 +42,8 @@ from zcluster.shipping.setup.module_state import (
 )
 from zcluster.shipping.setup.module_values import SLOT_BYTES_MAX, Entry, ValueReader, is_data, serials
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
+from zcluster.shipping.setup.ownership.holding import Holding
+from zcluster.shipping.setup.ownership.rules import Rules
 
 _OF_INTERPRETER: Final = frozenset(
     """__name__ __doc__ __package__ __loader__ __spec__ __file__ __cached__ __path__ __builtins__ __annotations__
@@ -71,7 +73,7 @@ class ModuleDescription:
         reads: the globals of the script that the slots refer to.
     """
 
-    def __init__(self, name: str, own: OwnModule | None, variables: Variables) -> None:
+    def __init__(self, name: str, own: OwnModule | None, variables: Variables, rules: Rules) -> None:
         self.name = name
         self.own = own
         self.module = sys.modules[name]
@@ -92,6 +94,9 @@ class ModuleDescription:
         self._reached: set[SlotPath] = set()
         self._seen_empty: set[SlotPath] = set()  # the reached attributes that were empty at some submit
         self._state: ModuleState | None = None
+        self._holding = None if own is None else Holding(own, variables, rules)
+        self._earlier_values: dict[SlotPath, dict[str, Any]] = {}  # during a reading, like `_known`
+        self._earlier_simple: dict[SlotPath, Slot] = {}
 
     @property
     def state(self) -> ModuleState:
@@ -112,10 +117,39 @@ class ModuleDescription:
         """Compare everything, including the data that is too costly for each submit."""
         if not self._rare.all_unchanged():
             for entry in self.entries.values():
-                entry.outdated = not entry.rare.all_unchanged()
+                entry.outdated |= not entry.rare.all_unchanged()
             return False
         return (assigned, setup) == (self._assigned, self._reader.setup) and self.detector.all_unchanged()
 
+    # -- data that belongs to each process ----------------------------------------------------------------------------
+    def restart(self) -> None:
+        """Let the next runners start from the values that the next reading finds. `started` follows that."""
+        if self._holding is not None:
+            self._outdate(self._holding.restart())
+
+    def started(self) -> None:
+        if self._holding is not None:
+            self._holding.is_starting = False
+
+    def judge_again(self) -> bool:
+        """Apply the rules to newly submitted code. Return whether the module must be read again."""
+        return self._holding is not None and self._outdate(self._holding.judged_otherwise())
+
+    def _outdate(self, paths: set[SlotPath]) -> bool:
+        for path in paths & self.entries.keys():
+            self.entries[path].outdated = True
+            self._assigned = None
+        return bool(paths)
+
+    def is_rebound_in_each_process(self, name: str) -> bool:
+        """Return whether the module's functions assign a global whose new value is not sent."""
+        return self._holding is not None and (name,) in self._holding.held and name in self._holding.own.rebound
+
+    def finish_comparing(self) -> None:
+        if self._holding is not None:
+            self._holding.finish()
+
+    # -- reading ------------------------------------------------------------------------------------------------------
     def export(self, assigned: frozenset[SlotPath]) -> None:
         """Offer the module's objects to other pickles by name. This comes before any module is read."""
         if self.own is None:
@@ -137,7 +171,7 @@ class ModuleDescription:
 
     def read(self, assigned: frozenset[SlotPath], setup: bool) -> None:
         """Describe the attributes again, and keep the entries of those that have not changed."""
-        self._known = self.entries
+        self._known, self._earlier_values, self._earlier_simple = self.entries, self.values, self._simple
         for entry in self._known.values():
             entry.outdated |= setup != self._reader.setup or entry.assigned != (entry.path in assigned)
         self._assigned, self._reader.setup = assigned, setup
@@ -154,7 +188,7 @@ class ModuleDescription:
         for path in sorted(assigned, key=str):
             if path[:-1] not in self.owners and not self._is_inside_data(path):
                 self._read_entry(path, value_at(self.module, path))
-        self._known = {}
+        self._known, self._earlier_values, self._earlier_simple = {}, {}, {}
 
     def _is_inside_data(self, path: SlotPath) -> bool:
         """Return whether a slot has the content of the object to which this attribute belongs."""
@@ -266,15 +300,33 @@ class ModuleDescription:
         return name[0] != "_" and path in self._reached and is_light(value, plain=True)
 
     def _read_entry(self, path: SlotPath, value: Any) -> None:
-        entry = self._known.get(path)
-        if entry is None or entry.value is not value:
-            entry = self._new_entry(path, value, next(serials))
-        elif not (not entry.outdated and entry.reached == (path in self._reached) and entry.detector.all_unchanged()):
-            entry = self._new_entry(path, value, entry.serial)
+        holding = self._holding if path[:-1] in self.owners else None
+        known = self._known.get(path)
+        entry = holding.held_entry(path, value) if holding and path not in (self._assigned or ()) else None
+        if entry is None and known is not None and known.value is value and not known.outdated:
+            is_current = known.reached == (path in self._reached) and known.detector.all_unchanged()
+            entry = known if is_current else None
+        if entry is None:
+            if holding and not holding.has_start(path) and self._has_changed(path, value):
+                holding.note_change(path, dict(known.slots) if known else self._earlier_slots(path))
+            entry = self._new_entry(path, value, known.serial if known and known.value is value else next(serials))
+            if holding:
+                holding.review(entry)
         self.entries[path] = entry
         self.reads += entry.reads
         self.detector.add(entry.detector)
         self._rare.add(entry.rare)
+
+    def _has_changed(self, path: SlotPath, value: Any) -> bool:
+        """Return whether an attribute differs from the reading before, if there was one."""
+        known = self._known.get(path)
+        if known is not None:
+            return known.value is not value or not (known.detector.all_unchanged() and known.rare.all_unchanged())
+        earlier = self._earlier_values.get(path[:-1])
+        return earlier is not None and earlier.get(str(path[-1]), ABSENT) is not value
+
+    def _earlier_slots(self, path: SlotPath) -> dict[SlotPath, Slot]:
+        return {path: self._earlier_simple[path]} if path in self._earlier_simple else {}
 
     def _new_entry(self, path: SlotPath, value: Any, serial: int) -> Entry:
         entry = Entry(path, value, serial)

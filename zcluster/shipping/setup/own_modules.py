@@ -17,14 +17,14 @@ import opcode
 import sys
 import types
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from typing import Any, Final, NamedTuple
 
 from zcluster.guest.unfaked import open, os
 from zcluster.shipping import script
-from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, nested_code, uses
+from zcluster.shipping.pickling.bytecode import CodeInfo, analyze, names_in, nested_code, uses
 from zcluster.shipping.pickling.modules import MAIN_MODULES, goes_by_value
 from zcluster.shipping.pickling.value_types import is_frozen, own_attributes
 from zcluster.shipping.script import is_installed, is_own_file
@@ -113,6 +113,15 @@ class OwnModule:
         """Return the module's functions that use a name."""
         functions = [code for code in self._functions if name in code.co_names]
         return [analyze(code) for code in functions if code.co_flags & inspect.CO_NEWLOCALS]
+
+    def functions_naming(self, names: set[str]) -> list[types.CodeType]:
+        """Return the module's functions and methods that use one of the names, themselves or in an inner function."""
+        return [code for code, used in self._names_by_function if not names.isdisjoint(used)]
+
+    @functools.cached_property
+    def _names_by_function(self) -> list[tuple[types.CodeType, set[str]]]:
+        outer = [code for code in self._functions if "<locals>" not in code.co_qualname]
+        return [(code, names_in(code)) for code in outer if code.co_flags & inspect.CO_NEWLOCALS]
 
     def writers_of(self, name: object) -> set[SlotPath]:
         """Return the paths of the module's functions that may assign or fill an attribute."""
@@ -273,6 +282,11 @@ class _Reloads:
 
 reloads: Final = _Reloads()
 _known: Final[dict[str, OwnModule]] = {}
+
+
+def known() -> Mapping[str, OwnModule]:
+    """Return the modules that have been read so far."""
+    return _known
 
 
 def loaded() -> dict[str, types.ModuleType]:

@@ -30,6 +30,7 @@ from zcluster.shipping.setup.applying import Baseline, baselines, received_setti
 from zcluster.shipping.setup.module_reach import Reached
 from zcluster.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.shipping.setup.module_state import SlotPath
+from zcluster.shipping.setup.ownership.rules import Rules
 from zcluster.shipping.setup.replay import Step
 from zcluster.shipping.setup.replay_plan import Plan, is_copied
 from zcluster.tasks.protocol import Definition
@@ -88,6 +89,7 @@ class SetupDescriber:
         self._read_by_settings: list[GlobalName] = []
         self._settings: dict[str, bytes] = {}
         self._inherited: Baseline | None = None
+        self._rules = Rules(variables)
 
     def inherit(self, inheritance: Inheritance) -> None:
         """Record the set-up just before a fork. Later definitions describe only what has changed since."""
@@ -100,6 +102,7 @@ class SetupDescriber:
         """Drop what only earlier pools have needed, and all that refers to the modules that are `gone`."""
         self._planned_for = None if gone else self._planned_for
         self._patched.clear()
+        self._rules.submitted.forget(gone)
         for name, described in list(self._modules.items()):
             is_adopted = described.own is not None and not described.own.is_sent
             if is_adopted or any(read.module in gone for read in described.reads):
@@ -117,6 +120,8 @@ class SetupDescriber:
         self._find_assigned(plan, self._loaded)
         self._variables.exports.scan(set(self._loaded))
         self._describe_modules(own)
+        for described in self._modules.values():
+            described.started()
         if plan is not None and plan is not before:
             self._take_steps(plan, own)
         self._read_settings(plan)
@@ -125,6 +130,7 @@ class SetupDescriber:
         for described in self._modules.values():
             described.watch(mentioned, detector)
         self.detector = detector
+        self._rules.submitted.drop_searches()
         self._define()
         self._on_change()
 
@@ -132,6 +138,32 @@ class SetupDescriber:
         self._loaded_count = len(sys.modules)
         self._loaded = own_modules.loaded()
         self._packages = {name.partition(".")[0].encode() for name in self._loaded}
+
+    # -- data that belongs to each process ----------------------------------------------------------------------------
+    def restart(self) -> None:
+        """Let all data start from the values at the next `refresh`. For a program that has no runners."""
+        self._rules.restart()
+        for described in self._modules.values():
+            described.restart()
+
+    def note_submitted(self, code: Iterable[Any], function: Any = None) -> None:
+        """Note a task's function, or other code that goes with it. Data that it writes stops following the program."""
+        submitted = self._rules.submitted
+        count = submitted.count
+        submitted.add_callable(function)
+        submitted.add(code)
+        if submitted.count != count:
+            changed = [described for described in self._modules.values() if described.judge_again()]
+            if changed:
+                self._read_modules(changed)
+                self._define()
+                self._on_change()
+            submitted.drop_searches()
+
+    def finish_comparing(self) -> None:
+        """Compare the long tables that submits have only glanced at."""
+        for described in self._modules.values():
+            described.finish_comparing()
 
     # -- what a call reaches ------------------------------------------------------------------------------------------
     def follow(self, code: list[Any], with_settings: bool) -> ChangeDetector:
@@ -153,6 +185,7 @@ class SetupDescriber:
         if key not in self._reached or self._reached[key][0] is not reached:
             kept = [one.__code__ for one in code if type(one) is types.FunctionType]
             self._reached[key] = reached, [*kept, *filterfalse(_is_made_often, code)]
+        self._rules.submitted.drop_searches()
         return reached.detector
 
     def follow_all(self) -> None:
@@ -186,9 +219,12 @@ class SetupDescriber:
         if name not in self._loaded:
             return None
         if name not in self._modules or self._modules[name].module is not self._loaded[name]:
-            self._modules[name] = ModuleDescription(name, own_modules.read(name, self._loaded[name]), self._variables)
+            self._modules[name] = self._new_description(name, own_modules.read(name, self._loaded[name]))
             self._describe_modules(own_modules.current(self._loaded))
         return self._modules[name]
+
+    def _new_description(self, name: str, own: own_modules.OwnModule | None) -> ModuleDescription:
+        return ModuleDescription(name, own, self._variables, self._rules)
 
     def _take_patch(self, name: GlobalName, value: Any) -> bool:
         """Send a patch of a library, and return whether it is new. Warn if runners need the real thing themselves."""
@@ -337,7 +373,7 @@ class SetupDescriber:
         for name in dict.fromkeys([*own, *adopted, *filter(sys.modules.__contains__, self._assigned | self._patched)]):
             module = own_modules.read(name, self._loaded[name]) if name in self._loaded else None
             is_known = name in before and before[name].own is module
-            self._modules[name] = before[name] if is_known else ModuleDescription(name, module, self._variables)
+            self._modules[name] = before[name] if is_known else self._new_description(name, module)
         setup = self._plan.setup if self._plan else ()
         outdated = [
             one for name, one in self._modules.items() if not one.is_current(self._assigned_in(name), name in setup)

@@ -86,7 +86,7 @@ class ClusterTaskBackend:
         if link is None or link.forks != liveness.forks:
             link = self.link = Link(self.spec, self._program.is_self_contained)
             link.on_output = self._on_output
-            self._program.read_again()
+            self._program.open_pool(self)
             weakref.finalize(self, _close_in_background, link).atexit = False
         return link
 
@@ -213,6 +213,7 @@ class ClusterTaskBackend:
         self._closed = True
         if self.link is not None:
             try:
+                self._program.close_pool(self)
                 retire(self.link, unlimited=graceful)
             finally:
                 self.link.close()

@@ -1,0 +1,888 @@
+"""Find the data of modules that some code writes, by following its source over the live objects.
+
+    def note(line): buffer().append(line)       ADD to `_lines`, if `buffer` returns that
+
+The search follows calls, arguments, results and local variables. It takes every branch, and each loop once. It never
+goes by the bare name of a method, so `found.add(x)` on a local set is no call of `registry.add`. The exception is a
+receiver that is not known: that may be an instance of any class in `Search.classes`.
+
+The search errs towards finding nothing. `places` has its values, and `rules` says what follows from the writes.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import collections
+import enum
+import functools
+import importlib.util
+import linecache
+import os
+import sys
+import types
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+from zcluster.shipping import script
+from zcluster.shipping.pickling.bytecode import names_in
+from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen
+from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.module_state import layers_of
+from zcluster.shipping.setup.ownership import places
+from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, Kind, Step, Trail, Value, distinct, has_kind
+from zcluster.shipping.setup.writes import MUTATORS
+
+CALLS_MAX: Final = 5000
+DEPTH_MAX: Final = 24
+"""Bounds on the calls that one search follows."""
+Values = list[Value]
+_Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+
+
+class Use(enum.Enum):
+    """What a write does."""
+
+    ADD = enum.auto()  # counts, or appends
+    REMOVE = enum.auto()  # takes something out, or empties
+    STORE = enum.auto()  # stores under a computed key
+    MEMO = enum.auto()  # stores a result under a key that it has looked up
+    ASSIGN = enum.auto()  # assigns an attribute or a constant key, or rearranges a collection
+    FIRST_USE = enum.auto()  # any write under a condition such as `if table is None`, which it makes false
+    NEW_PROCESS = enum.auto()  # any write under a condition on `getpid()`
+    ACT = enum.auto()  # gives the data to a library in a call whose result is dropped
+    LEND = enum.auto()  # hands the data to code that the search does not follow
+
+
+_USE_OF_METHOD: Final = {
+    **dict.fromkeys([*MUTATORS, "rotate", "move_to_end"], Use.ASSIGN),
+    **dict.fromkeys(("append", "appendleft", "extend", "extendleft", "insert", "add", "subtract"), Use.ADD),
+    **dict.fromkeys(("clear", "pop", "popleft", "popitem", "remove", "discard", "difference_update"), Use.REMOVE),
+    "update": Use.STORE,
+    "setdefault": Use.MEMO,
+}
+_USE_OF_FUNCTION: Final = {
+    **dict.fromkeys(("heappush", "heappushpop", "heapreplace", "insort_left", "insort_right"), Use.ADD),
+    "heappop": Use.REMOVE,
+}
+"""The functions of `heapq` and `bisect` that change their first argument."""
+_NAMERS: Final = frozenset(("patch", "getattr", "setattr", "delattr", "hasattr"))
+_COPIERS: Final = (*places.COLLECTIONS, *places.COUNTERS, collections.OrderedDict, sorted, reversed, enumerate, zip)
+
+
+class Origin(NamedTuple):
+    """The function in which a write stands. `name` is its qualified name without `<locals>`, and empty for a top level."""
+
+    module: str
+    name: str
+
+
+class Write(NamedTuple):
+    """One way in which code may change data.
+
+    Attributes:
+        target: the `id` of the object that is changed in place; 0 if the last step of `trail` is assigned.
+        beside: for FIRST_USE, all that is written under the same condition; empty if it uses an argument.
+    """
+
+    use: Use
+    trail: Trail
+    target: int
+    origin: Origin
+    beside: tuple[Step, ...] = ()
+
+
+class Routine(NamedTuple):
+    """A function, or what is left of one that is gone."""
+
+    code: types.CodeType
+    namespace: dict[str, Any]
+    cells: dict[str, Value]
+    defaults: dict[str, Value]
+
+
+class Arguments(NamedTuple):
+    positional: Sequence[Values] = ()
+    keywords: Sequence[tuple[str, Values]] = ()
+
+    def after(self, first: Iterable[Value]) -> Arguments:
+        return Arguments([*([one] for one in first), *self.positional], self.keywords)
+
+    def values(self) -> Values:
+        return [one for values in (*self.positional, *dict(self.keywords).values()) for one in values]
+
+
+NO_ARGUMENTS: Final = Arguments()
+
+
+class Outcome(NamedTuple):
+    """The writes of a call, and what it may return."""
+
+    writes: list[Write]
+    results: Values
+
+
+def routine_of(function: types.FunctionType) -> Routine:
+    code = function.__code__
+    cells = dict(zip(code.co_freevars, map(places.cell_content, function.__closure__ or ()), strict=True))
+    trail = (Step(id(function), "__defaults__"),)
+    pairs = zip(reversed(code.co_varnames[: code.co_argcount]), reversed(function.__defaults__ or ()), strict=False)
+    defaults = {name: Value(Kind.OBJECT, value, trail) for name, value in pairs if type(value) not in PLAIN}
+    return Routine(code, function.__globals__, cells, defaults)
+
+
+class Search:
+    """Follows calls, and remembers their outcomes. Make a new one when the program has run in between.
+
+    Args:
+        only: skip each call that gets no data, and whose code has none of these names.
+
+    Attributes:
+        classes: the classes of the arguments, and those that the code instantiates.
+        methods: the names of the methods that are called on unknown receivers.
+        origins, names: the functions that were followed, and the names and strings in them.
+        things: the objects that they read.
+    """
+
+    def __init__(self, only: set[str] | None = None) -> None:
+        self.classes: dict[int, type] = {}
+        self.methods: set[str] = set()
+        self.origins: set[Origin] = set()
+        self.names: set[str] = set()
+        self.fields: dict[tuple[int, str], Values] = {}  # what instances of a class are given, by its id and a name
+        self.things: dict[Step, Any] = {}
+        self._only = only
+        self._outcomes: dict[object, Outcome] = {}
+        self._depth = 0
+
+    def call(self, callee: Value, arguments: Arguments = NO_ARGUMENTS) -> Outcome:
+        """Follow a call of a function, a method, a class or a callable object of the program."""
+        thing, kind = callee.thing, type(callee.thing)
+        if callee.kind in (Kind.METHOD, Kind.PROPERTY, Kind.CACHED):
+            return self.call(Value(Kind.OBJECT, thing), arguments.after(callee.inner))
+        if callee.kind is Kind.INSTANCE or (callee.kind is Kind.OBJECT and _is_own_instance(thing)):
+            method = places.attribute(callee, "__call__")
+            return self.call(method, arguments) if method.kind is Kind.METHOD else Outcome([], [])
+        if callee.kind is not Kind.OBJECT:
+            return Outcome([], [])
+        if kind is types.MethodType:
+            receiver = Value(Kind.OBJECT, thing.__self__)
+            return self.call(Value(Kind.OBJECT, thing.__func__), arguments.after([receiver]))
+        if kind is functools.partial:
+            keywords = [(name, [Value(Kind.OBJECT, one)]) for name, one in thing.keywords.items()]
+            arguments = Arguments(arguments.positional, [*keywords, *arguments.keywords])
+            return self.call(Value(Kind.OBJECT, thing.func), arguments.after(Value(Kind.OBJECT, a) for a in thing.args))
+        if issubclass(kind, type):
+            return self._construct(thing, arguments)
+        function = next((layer for _, layer in layers_of(thing) if own_modules.is_own_function(layer)), None)
+        return self.run(routine_of(function), arguments) if function else Outcome([], [])
+
+    def _construct(self, cls: type, arguments: Arguments) -> Outcome:
+        if not is_defined_by_program(cls):
+            return Outcome([], [])
+        self.classes[id(cls)] = cls
+        instance = Value(Kind.INSTANCE, cls)
+        writes = []
+        for name in CONSTRUCTORS:
+            first = Value(Kind.OBJECT, cls) if name == "__new__" else instance
+            writes += self.call(Value(Kind.OBJECT, places.class_member(cls, name)[1]), arguments.after([first])).writes
+        return Outcome(writes, [instance])
+
+    def run(self, routine: Routine, arguments: Arguments = NO_ARGUMENTS) -> Outcome:
+        """Follow one function. A recursive call has no outcome."""
+        code, given = routine.code, arguments.values()
+        keywords = [name for name, _ in arguments.keywords]
+        key = (id(code), *keywords, *map(len, arguments.positional), *map(Value.key, [*given, *routine.cells.values()]))
+        if key in self._outcomes:
+            return self._outcomes[key]
+        self._outcomes[key] = Outcome([], [])
+        names = names_in(code)
+        is_wanted = self._only is None or not names.isdisjoint(self._only) or any(map(Value.is_data, given))
+        if is_wanted and len(self._outcomes) <= CALLS_MAX and self._depth < DEPTH_MAX:
+            self.names |= names
+            self._depth += 1
+            with suppress(RecursionError):
+                self._outcomes[key] = _Scope(self, routine).run(arguments)
+            self._depth -= 1
+        return self._outcomes[key]
+
+    def run_top_level(self, body: list[ast.stmt], namespace: dict[str, Any]) -> Outcome:
+        """Follow the statements of a script, a cell or a module, and the functions that they define."""
+        scope = _Scope(self, Routine(compile("", "", "exec"), namespace, {}, {}))
+        with suppress(RecursionError):
+            scope.block(body)
+        return Outcome(scope.writes, [])
+
+    def run_as_written(self, code: types.CodeType, namespace: dict[str, Any]) -> Outcome:
+        """Follow a function or method of a module for an unknown caller."""
+        name, _, method = code.co_qualname.partition(".")
+        cls = namespace.get(name)
+        first = []
+        if issubclass(type(cls), type) and method == code.co_name:
+            member = type(vars(cls).get(method))
+            kind = Kind.OBJECT if member is classmethod or method == "__new__" else Kind.INSTANCE
+            first = [] if member is staticmethod else [Value(kind, cls)]
+        return self.run(Routine(code, namespace, {}, {}), NO_ARGUMENTS.after(first))
+
+    def run_methods(self) -> list[Write]:
+        """Follow the `methods` of the `classes`, until that finds no more of either."""
+        writes = []
+        done: set[tuple[int, str]] = set()
+        while todo := {(key, name) for key in self.classes for name in self.methods} - done:
+            done |= todo
+            for key, name in todo:
+                method = places.attribute(Value(Kind.INSTANCE, self.classes[key]), name)
+                writes += self.call(method).writes if method.kind is not Kind.OBJECT else []
+        return writes
+
+
+class _Scope:
+    """One run through a function's statements."""
+
+    def __init__(self, search: Search, routine: Routine) -> None:
+        self.writes: list[Write] = []
+        self._search = search
+        self._routine = routine
+        code = routine.code
+        name = code.co_qualname.removeprefix("<module>").replace(".<locals>", "")
+        self._origin = Origin(str(routine.namespace.get("__name__")), name)
+        self._locals: dict[str, Values] = {name: [] for name in (*code.co_varnames, *code.co_cellvars)}
+        self._globals: set[str] = set()
+        self._results: Values = []
+        self._read: set[Trail] = set()
+        self._flags: set[Trail] = set()  # the places that get True or False
+        self._sequences: set[int] = set()  # the lists and deques that it changes
+        self._looked_up: set[Trail] = set()  # the collections in which a key was looked up
+        self._sources: dict[Trail, set[Trail]] = {}  # the data from which the items of a collection are computed
+
+    def run(self, arguments: Arguments) -> Outcome:
+        self._search.origins.add(self._origin)
+        node = _source_of(self._routine)
+        if node is None:
+            self._call_named_functions()
+        else:
+            self._function_body(node, arguments)
+        self._join_companions()
+        return Outcome(list(dict.fromkeys(self.writes)), distinct(self._results))
+
+    def _call_named_functions(self) -> None:
+        """Stand in for source that is not available, such as that of a script on standard input."""
+        names = names_in(self._routine.code)
+        named = [places.variable(self._routine.namespace, name) for name in names]
+        for module in [one for one in named if type(one.thing) is types.ModuleType]:
+            named += [places.attribute(module, name) for name in names]
+        for value in named:
+            self.writes += self._search.call(value).writes
+
+    def _function_body(self, node: _Function, arguments: Arguments) -> None:
+        names = [one.arg for one in (*node.args.posonlyargs, *node.args.args)]
+        given = dict(zip(names, arguments.positional, strict=False)) | dict(arguments.keywords)
+        for name in (*names, *(one.arg for one in node.args.kwonlyargs)):
+            default = [self._routine.defaults[name]] if name in self._routine.defaults else []
+            self._locals[name] = given.get(name, default) or [Value(Kind.ARGUMENT)]
+        if node.args.vararg:
+            self._locals[node.args.vararg.arg] = _group(
+                one for rest in arguments.positional[len(names) :] for one in rest
+            )
+        if isinstance(node, ast.Lambda):
+            self._results += self.value(node.body)
+        else:
+            self.block(node.body)
+
+    def _join_companions(self) -> None:
+        """Count the indexes and flags that a function keeps beside a growing list as a part of it."""
+        own = [write for write in self.writes if write.origin == self._origin]
+        if any(write.use in (Use.ADD, Use.REMOVE) and write.target in self._sequences for write in own):
+            for write in own:
+                if write.use in (Use.STORE, Use.MEMO) or (write.use is Use.ASSIGN and write.trail in self._flags):
+                    self.writes.append(write._replace(use=Use.ADD))
+
+    # -- statements ---------------------------------------------------------------------------------------------------
+    def block(self, body: list[ast.stmt]) -> None:
+        conditions: list[tuple[Values, int, list[ast.stmt]]] = []  # those that hold for the rest of the block
+        for position, statement in enumerate(body):
+            if isinstance(statement, ast.If):
+                condition = self._branches(statement)
+                if isinstance(statement.body[-1], ast.Return | ast.Continue):
+                    conditions.append((_negated(condition), len(self.writes), body[position + 1 :]))
+            else:
+                self._statement(statement)
+        for condition, start, rest in conditions:
+            self._apply_condition(condition, start, rest)
+
+    def _branches(self, node: ast.If) -> Values:
+        condition = self.value(node.test)
+        for holds, body in ((condition, node.body), (_negated(condition), node.orelse)):
+            start = len(self.writes)
+            with self._maybe():
+                self.block(body)
+            self._apply_condition(holds, start, body)
+        return condition
+
+    def _apply_condition(self, condition: Values, start: int, body: list[ast.stmt]) -> None:
+        """Mark the writes of `body`, which begin at `start`, if they prepare data once, or once in each process."""
+        writes = self.writes[start:]
+        missing = {value.trail for value in condition if value.kind is Kind.MISSING}
+        filled = [write for write in writes if write.use not in (Use.REMOVE, Use.LEND, Use.ACT) or not write.target]
+        written = {write.trail for write in filled}
+        is_numbering = any(not written.isdisjoint(self._sources.get(trail, ())) for trail in missing)
+        if has_kind(condition, Kind.PROCESS_ID):
+            use = Use.NEW_PROCESS
+        elif written & missing or is_numbering:  # as in `if word not in ids: ids[word] = len(ids)`
+            use = Use.FIRST_USE
+        else:
+            return
+        beside = tuple(dict.fromkeys(write.trail[-1] for write in writes if write.trail and write.use is not Use.LEND))
+        code = self._routine.code
+        parameters = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self", "cls"}
+        if any(isinstance(node, ast.Name) and node.id in parameters for one in body for node in ast.walk(one)):
+            beside = ()
+        for position, write in enumerate(writes, start):
+            if write.use not in (Use.LEND, Use.ACT, Use.NEW_PROCESS):
+                self.writes[position] = write._replace(use=use, beside=beside)
+
+    @contextmanager
+    def _maybe(self) -> Iterator[None]:
+        """After statements that may not run, a local variable may also have its earlier value."""
+        before = dict(self._locals)
+        yield
+        for name, values in before.items():
+            if self._locals[name] is not values:
+                self._locals[name] = distinct([*values, *self._locals[name]])
+
+    def _statement(self, node: ast.AST) -> None:
+        match node:
+            case ast.Assign(targets, value):
+                self._assign_all(targets, value)
+            case ast.AnnAssign(target, _, value) if value is not None:
+                self._assign_all([target], value)
+            case ast.AugAssign(target, _, value):
+                self.value(value)
+                self._update(target)
+            case ast.Delete(targets):
+                for target in targets:
+                    self._store(target, [], Use.REMOVE if isinstance(target, ast.Subscript) else Use.ASSIGN)
+            case ast.Return(value) if value is not None:
+                self._results += self.value(value)
+            case ast.Expr(ast.Call() as call):
+                self._act(call)
+            case ast.Global(names):
+                self._globals.update(names)
+            case ast.Import() | ast.ImportFrom():
+                self._locals.update(_imported(node, self._routine.namespace))
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                self._definition(node, node.name)
+            case ast.For() | ast.AsyncFor() | ast.While():
+                self._loop(node)
+            case ast.withitem(context, target):
+                contexts = self.value(context)
+                entered = self._special(contexts, "__enter__") + self._special(contexts, "__aenter__")
+                self._special(contexts, "__exit__")
+                self._special(contexts, "__aexit__")
+                if target is not None:
+                    self._store(target, entered + _items(contexts))
+            case _:
+                self._children(node)
+
+    def _act(self, call: ast.Call) -> None:
+        """Follow a call whose result is dropped, so that it is made for its effect."""
+        start = len(self.writes)
+        self.value(call)
+        for position, write in enumerate(self.writes[start:], start):
+            if write.use is Use.LEND and write.origin == self._origin:
+                self.writes[position] = write._replace(use=Use.ACT)
+        if isinstance(call.func, ast.Attribute):
+            self._change([one for one in self.value(call.func.value) if _is_of_library(one.thing)], Use.ACT)
+            self._collect(call.func.value, [one for argument in call.args for one in self.value(argument)])
+
+    def _collect(self, collection: ast.expr, values: Values) -> None:
+        """Note that a local collection may have been given these values."""
+        if isinstance(collection, ast.Name) and has_kind(self._locals.get(collection.id, ()), Kind.EMPTY):
+            self._locals[collection.id] = distinct([*self._locals[collection.id], *_group(values)])
+
+    def _children(self, node: ast.AST) -> None:
+        """Follow the parts of a statement that needs no rule of its own, such as `try` or `with`."""
+        for _, content in ast.iter_fields(node):
+            parts = content if isinstance(content, list) else [content]
+            if parts and isinstance(parts[0], ast.stmt):
+                with self._maybe():
+                    self.block(parts)
+                continue
+            for part in parts:
+                if isinstance(part, ast.expr):
+                    self.value(part)
+                elif isinstance(part, ast.AST):
+                    self._statement(part)
+
+    def _loop(self, node: ast.For | ast.AsyncFor | ast.While) -> None:
+        condition: Values = []
+        if isinstance(node, ast.While):
+            condition = self.value(node.test)
+            if isinstance(node.test, ast.Compare) and isinstance(node.test.ops[0], ast.Lt | ast.LtE):
+                condition = _conditions(Kind.MISSING, self.value(node.test.left))  # a table that grows on demand
+        else:
+            self._store(node.target, _items(self.value(node.iter)))
+        start = len(self.writes)
+        with self._maybe():
+            self.block([*node.body, *node.orelse])
+        self._apply_condition(condition, start, node.body)
+
+    def _definition(self, node: _Function | ast.ClassDef, name: str) -> None:
+        """Follow an inner function as if it were called at once."""
+        outer, results, variables, declared = self._origin, self._results, self._locals, self._globals
+        self._origin = Origin(outer.module, f"{outer.name}.{name}".lstrip("."))
+        self._search.origins.add(self._origin)
+        self._results, self._locals, self._globals = [], dict(variables), set()
+        if isinstance(node, ast.ClassDef):
+            self.block(node.body)
+        else:
+            self._function_body(node, NO_ARGUMENTS)
+        self._origin, self._results, self._locals, self._globals = outer, results, variables, declared
+
+    # -- writes -------------------------------------------------------------------------------------------------------
+    def _assign_all(self, targets: list[ast.expr], value: ast.expr) -> None:
+        target = targets[0]
+        if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple) and len(target.elts) == len(value.elts):
+            for element, values in zip(target.elts, [self.value(one) for one in value.elts], strict=True):
+                self._store(element, values)
+        else:
+            values = self.value(value)
+            for target in targets:
+                self._store(target, values)
+
+    def _update(self, target: ast.expr) -> None:
+        """Follow `target += ...`."""
+        present = self.value(target)
+        self._change([value for value in present if type(value.thing) is not tuple], Use.ADD)
+        if not isinstance(target, ast.Name) or not self._is_local(target.id):
+            self._store(target, [], Use.ADD)
+
+    def _store(self, target: ast.expr, values: Values, use: Use | None = None) -> None:
+        match target:
+            case ast.Name(name) if self._is_local(name):
+                self._locals[name] = values
+            case ast.Name(name):
+                self._assign(self._variable(name)[0].trail, values, use)
+            case ast.Attribute(owner, name):
+                self._store_attribute(self.value(owner), self._mangled(name), values, use)
+            case ast.Subscript(owner, key):
+                owners = self.value(owner)
+                self.value(key)
+                self._special(owners, "__setitem__", Arguments([[], values]))
+                for one in owners:
+                    self._store_item(one, key, values, use)
+                self._collect(owner, values)
+            case ast.Tuple(elements) | ast.List(elements):
+                inner = _items([one for one in values if one.kind is Kind.GROUP or type(one.thing) is tuple])
+                for element in elements:
+                    self._store(element, distinct([*inner, *(one for one in values if one.kind is not Kind.GROUP)]))
+
+    def _store_attribute(self, owners: Values, name: str, values: Values, use: Use | None) -> None:
+        for owner in owners:
+            member = places.class_member(places.class_of(owner), name)[1]
+            if type(member) is property:
+                self.writes += self._search.call(Value(Kind.OBJECT, member.fset), Arguments([[owner], values])).writes
+            else:
+                self._assign(places.trail_to(owner, name), values, use)
+            if owner.kind is Kind.INSTANCE:
+                held = [one for one in values if one.kind in (Kind.OBJECT, Kind.INSTANCE)]
+                self._search.fields.setdefault((id(owner.thing), name), []).extend(held)
+
+    def _store_item(self, owner: Value, key: ast.expr, values: Values, use: Use | None) -> None:
+        text = _text_of(key)
+        if text is not None and places.has_named_items(owner.thing):
+            self._assign(places.trail_to(owner, text), values, use)
+            return
+        sources = {one.trail for one in values if one.kind is Kind.COMPUTED}
+        if use is None and isinstance(key, ast.Slice):
+            use = Use.REMOVE if has_kind(values, Kind.EMPTY) or has_kind(values, Kind.ZERO) else Use.ASSIGN
+        elif use is None and places.trail_to(owner, None) in sources:
+            use = Use.ADD
+        elif use is None:
+            use = Use.MEMO if owner.trail in self._looked_up and _is_result(values) else Use.STORE
+        self._change([owner], use)
+        self._sources.setdefault(places.trail_to(owner, None), set()).update(sources)
+        self._change(values, Use.LEND)
+
+    def _assign(self, trail: Trail, values: Values, use: Use | None) -> None:
+        if not trail:
+            return
+        if use is None:
+            is_reset = trail in self._read and any(one.kind in (Kind.ZERO, Kind.GROUP, Kind.INSTANCE) for one in values)
+            if any(one.kind is Kind.COMPUTED and one.trail == trail for one in values):
+                use = Use.ADD
+            else:
+                use = Use.REMOVE if is_reset or has_kind(values, Kind.EMPTY) else Use.ASSIGN
+        if has_kind(values, Kind.FLAG):
+            self._flags.add(trail)
+        self.writes.append(Write(use, trail, 0, self._origin))
+        self._change(values, Use.LEND)
+
+    def _change(self, values: Iterable[Value], use: Use) -> None:
+        """Record that these objects are changed in place."""
+        for value in values:
+            if value.kind is Kind.GROUP and use is Use.LEND:
+                self._change(value.inner, use)
+            elif value.kind is Kind.OBJECT and _is_mutable(value.thing) and (value.trail or value.thing is not ABSENT):
+                target = 0 if value.thing is ABSENT else id(value.thing)
+                self.writes.append(Write(use, value.trail, target, self._origin))
+                if issubclass(type(value.thing), list | collections.deque):
+                    self._sequences.add(target)
+
+    # -- expressions --------------------------------------------------------------------------------------------------
+    def value(self, node: ast.expr) -> Values:
+        """Follow an expression, and return what it may stand for."""
+        values = self._evaluate(node)
+        for one in values:
+            if one.kind is Kind.OBJECT and one.trail:
+                self._read.add(one.trail)
+                self._search.things[one.trail[-1]] = one.thing
+        return values
+
+    def _evaluate(self, node: ast.expr) -> Values:
+        match node:
+            case ast.Name(name):
+                return self._variable(name)
+            case ast.Attribute(owner, name):
+                return self._attribute(self.value(owner), self._mangled(name))
+            case ast.Subscript(owner, key):
+                owners = self.value(owner)
+                self.value(key)
+                if isinstance(key, ast.Slice):
+                    return _group(_items(owners)) + _computed(owners)
+                return self._look_up(owners, key) + self._special(owners, "__getitem__")
+            case ast.Call():
+                return self._call(node)
+            case ast.Constant(constant):
+                kind = Kind.FLAG if type(constant) is bool else Kind.ZERO
+                return [Value(kind)] if kind is Kind.FLAG or constant in (0, "", b"") else []
+            case ast.Compare(left, [operator], [right]):
+                return self._compare(left, operator, right)
+            case ast.UnaryOp(ast.Not(), operand):
+                return _negated(self.value(operand))
+            case ast.NamedExpr(target, inner):
+                self._store(target, self.value(inner))
+                return self._variable(target.id)
+            case ast.Lambda():
+                self._definition(node, "<lambda>")
+                return []
+            case ast.Yield(inner) if inner is not None:
+                self._results += _group(self.value(inner))
+                return []
+        return self._combine(node)
+
+    def _combine(self, node: ast.expr) -> Values:
+        """Follow an expression that is made of others, such as a sum, a list or a comprehension."""
+        for loop in getattr(node, "generators", ()):
+            self._locals.update({one.id: [] for one in ast.walk(loop.target) if isinstance(one, ast.Name)})
+            self._store(loop.target, _items(self.value(loop.iter)))
+            for condition in loop.ifs:
+                self.value(condition)
+        parts = [part for part in ast.iter_child_nodes(node) if isinstance(part, ast.expr)]
+        values = [self.value(part) for part in parts]
+        joined = distinct(one for part in values[isinstance(node, ast.IfExp) :] for one in part)
+        if isinstance(node, ast.BoolOp | ast.IfExp | ast.Await):
+            return [one for one in joined if one.kind not in (Kind.EMPTY, Kind.ZERO)]  # a default, as in `rows or []`
+        if isinstance(node, ast.Starred):
+            return _items(joined) + _computed(joined)
+        if isinstance(node, ast.BinOp | ast.UnaryOp | ast.JoinedStr | ast.FormattedValue):
+            return _computed(joined)
+        if not parts:
+            return [Value(Kind.EMPTY)]
+        return _group(joined) + [one for one in joined if one.kind in (Kind.COMPUTED, Kind.PROCESS_ID)]
+
+    def _is_local(self, name: str) -> bool:
+        return name not in self._globals and name not in self._routine.cells
+
+    def _variable(self, name: str) -> Values:
+        namespace = self._routine.namespace
+        if name in self._routine.cells:
+            return [self._routine.cells[name]]
+        if name in self._locals and name not in self._globals:
+            is_top_level = self._routine.code.co_name == "<module>"
+            return self._locals[name] + ([places.variable(namespace, name)] if is_top_level else [])
+        if name not in namespace and name not in self._globals and hasattr(builtins, name):
+            return [Value(Kind.OBJECT, getattr(builtins, name))]
+        return [places.variable(namespace, name)]
+
+    def _mangled(self, name: str) -> str:
+        owners = [part for part in self._routine.code.co_qualname.split(".")[:-1] if part != "<locals>"]
+        is_private = name.startswith("__") and not name.endswith("__")
+        return f"_{owners[-1].lstrip('_')}{name}" if is_private and owners else name
+
+    def _attribute(self, owners: Values, name: str, after: type | None = None) -> Values:
+        if all(owner.thing is ABSENT and owner.kind not in (Kind.EMPTY, Kind.GROUP) for owner in owners):
+            self._search.methods.add(name)
+        values: Values = []
+        for owner in owners:
+            if owner.kind is Kind.GROUP or (owner.kind is Kind.OBJECT and owner.thing is ABSENT and name in MUTATORS):
+                values.append(Value(Kind.METHOD, name, inner=(owner,)))
+            elif owner.kind in (Kind.OBJECT, Kind.INSTANCE):
+                values += self._read_attribute(places.attribute(owner, name, after))
+            if owner.kind is Kind.INSTANCE:
+                values += self._search.fields.get((id(owner.thing), name), ())
+        return distinct(values)
+
+    def _read_attribute(self, value: Value) -> Values:
+        if value.kind not in (Kind.PROPERTY, Kind.CACHED):
+            return [value]
+        outcome = self._search.call(value)
+        self.writes += outcome.writes
+        if value.kind is Kind.CACHED:
+            self.writes.append(Write(Use.FIRST_USE, value.trail, 0, self._origin))
+        return outcome.results
+
+    def _look_up(self, owners: Values, key: ast.expr | None) -> Values:
+        self._looked_up.update(owner.trail for owner in owners)
+        return distinct(item for owner in owners for item in places.items(owner, _text_of(key)))
+
+    def _compare(self, left: ast.expr, operator: ast.cmpop, right: ast.expr) -> Values:
+        values, others = self.value(left), self.value(right)
+        if has_kind([*values, *others], Kind.PROCESS_ID):
+            return [Value(Kind.PROCESS_ID)] if isinstance(operator, ast.Eq | ast.NotEq | ast.Is | ast.IsNot) else []
+        if isinstance(operator, ast.In | ast.NotIn):
+            self._special(others, "__contains__")
+            condition = _conditions(Kind.PRESENT, self._look_up(others, left))
+        elif isinstance(operator, ast.Is | ast.IsNot):
+            condition = _conditions(Kind.MISSING, values)
+        elif isinstance(operator, ast.Eq | ast.NotEq):
+            is_nothing = isinstance(right, ast.Constant) and not right.value
+            condition = _conditions(Kind.MISSING if is_nothing else Kind.PRESENT, [*values, *others])
+        else:
+            return []
+        return _negated(condition) if isinstance(operator, ast.NotIn | ast.IsNot | ast.NotEq) else condition
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def _call(self, node: ast.Call) -> Values:
+        callees = self._callees(node.func)
+        keywords = [(str(keyword.arg), self.value(keyword.value)) for keyword in node.keywords]
+        arguments = Arguments([self.value(argument) for argument in node.args], keywords)
+        results: Values = []
+        for callee in callees or [Value(Kind.OBJECT)]:
+            thing = callee.thing
+            if callee.kind is Kind.METHOD and type(thing) is str:
+                results += self._call_builtin_method(callee.inner[0], thing, node, arguments)
+            elif type(thing) is types.BuiltinMethodType and issubclass(type(thing.__self__), places.COLLECTIONS):
+                results += self._call_builtin_method(
+                    Value(Kind.OBJECT, thing.__self__), thing.__name__, node, arguments
+                )
+            elif callee.kind is Kind.INSTANCE or _is_own(thing):
+                outcome = self._search.call(callee, arguments)
+                self.writes += outcome.writes
+                results += outcome.results
+            else:
+                results += self._call_library(thing, node, arguments)
+        return distinct(results)
+
+    def _callees(self, node: ast.expr) -> Values:
+        match node:
+            case ast.Attribute(ast.Call(ast.Name("super")), name) if "__class__" in self._routine.cells:
+                receivers = [one for first in self._routine.code.co_varnames[:1] for one in self._locals[first]]
+                return self._attribute(receivers, name, self._routine.cells["__class__"].thing)
+        return self.value(node)
+
+    def _special(self, owners: Values, name: str, arguments: Arguments = NO_ARGUMENTS) -> Values:
+        """Call a special method of those objects whose own class has it."""
+        results: Values = []
+        for owner in owners:
+            if owner.kind is Kind.INSTANCE or (owner.kind is Kind.OBJECT and _is_own_instance(owner.thing)):
+                outcome = self._search.call(places.attribute(owner, name), arguments)
+                self.writes += outcome.writes
+                results += outcome.results
+        return results
+
+    def _call_builtin_method(self, receiver: Value, name: str, node: ast.Call, arguments: Arguments) -> Values:
+        key = node.args[0] if node.args else None
+        use = _USE_OF_METHOD.get(name)
+        if name == "update" and issubclass(type(receiver.thing), set | collections.Counter):
+            use = Use.ADD
+        elif name == "add" and receiver.trail in self._looked_up:
+            use = Use.MEMO
+        elif name == "setdefault" and not _is_result(arguments.positional[1] if node.args[1:] else []):
+            use = Use.STORE
+        is_field = _text_of(key) is not None and places.has_named_items(receiver.thing)
+        if use is not None and is_field:
+            use = Use.REMOVE if use is Use.REMOVE else Use.FIRST_USE
+            self._assign(places.trail_to(receiver, _text_of(key)), [], use)
+        elif use is not None:
+            self._change([receiver], use)
+        if name in ("get", "setdefault", "pop", "popleft"):
+            return self._look_up([receiver], key)
+        self._call_back(arguments)
+        return _group(_items([receiver])) if name in ("values", "items", "copy") else []
+
+    def _call_library(self, function: Any, node: ast.Call, arguments: Arguments) -> Values:
+        given = arguments.values()
+        first = arguments.positional[0] if arguments.positional else []
+        name = _text_of(node.args[1]) if node.args[1:] else None
+        if function is os.getpid:
+            return [Value(Kind.PROCESS_ID)]
+        if function is type:
+            return self._attribute(first, "__class__")
+        if name is not None and (function is getattr or function is hasattr):
+            return self._attribute(first, name)
+        if name is not None and function is setattr:
+            self._store_attribute(first, name, arguments.positional[-1], None)
+            return []
+        self._call_back(arguments)
+        if any(function is copier for copier in _COPIERS):
+            is_empty = not node.args or (function is collections.defaultdict and len(node.args) == 1)
+            return [Value(Kind.EMPTY)] if is_empty else _group(_items(given)) + _computed(given)
+        is_builtin = type(function) in (types.BuiltinFunctionType, type) and function.__module__ == "builtins"
+        if is_builtin and function is not setattr:
+            return _computed(given) + (_items(first) if function is next else [])
+        is_compiled = type(function) is types.BuiltinFunctionType
+        if is_compiled and function.__name__ in _USE_OF_FUNCTION:
+            self._change(first, _USE_OF_FUNCTION[function.__name__])
+        self._change(given, Use.LEND)
+        return []
+
+    def _call_back(self, arguments: Arguments) -> None:
+        """Follow the functions that are handed to a library, since it may call them."""
+        for value in arguments.values():
+            is_function = value.kind is Kind.METHOD or not issubclass(type(value.thing), type)
+            if is_function and _is_own(value.thing) and value.kind is not Kind.INSTANCE:
+                self.writes += self._search.call(value).writes
+
+
+# -- values ------------------------------------------------------------------------------------------------------------
+def _group(values: Iterable[Value]) -> Values:
+    kept = [one for one in values if one.kind in (Kind.OBJECT, Kind.INSTANCE, Kind.METHOD, Kind.GROUP)]
+    flat = [inner for one in kept for inner in (one.inner if one.kind is Kind.GROUP else [one])]
+    return [Value(Kind.GROUP, inner=tuple(distinct(flat)))]
+
+
+def _items(owners: Values) -> Values:
+    return distinct(item for owner in owners for item in places.items(owner))
+
+
+def _computed(values: Values) -> Values:
+    sources = [one for one in values if one.kind in (Kind.OBJECT, Kind.COMPUTED) and one.trail]
+    results = [Value(Kind.COMPUTED, trail=source.trail) for source in sources]
+    return distinct([*results, *(one for one in values if one.kind is Kind.PROCESS_ID)])
+
+
+def _conditions(kind: Kind, values: Values) -> Values:
+    return [Value(kind, trail=one.trail) for one in values if one.kind in (Kind.OBJECT, Kind.COMPUTED) and one.trail]
+
+
+def _negated(condition: Values) -> Values:
+    present = [one for one in condition if one.kind is Kind.PRESENT]
+    missing = [one for one in condition if one.kind is Kind.MISSING]
+    return [
+        *(one._replace(kind=Kind.MISSING) for one in present),
+        *(one._replace(kind=Kind.PRESENT) for one in missing),
+        *_conditions(Kind.MISSING, condition),
+        *(one for one in condition if one.kind is Kind.PROCESS_ID),
+    ]
+
+
+def _is_result(values: Values) -> bool:
+    """Return whether a stored value is worked out, rather than passed in or the start of a count."""
+    return not values or any(one.kind not in (Kind.ARGUMENT, Kind.EMPTY, Kind.ZERO) for one in values)
+
+
+def _is_mutable(thing: Any) -> bool:
+    return thing is ABSENT or type(thing) is tuple or not (type(thing) is frozenset or is_frozen(thing))
+
+
+def _is_own_instance(thing: Any) -> bool:
+    return not issubclass(type(thing), type) and is_defined_by_program(type(thing))
+
+
+def _is_of_library(thing: Any) -> bool:
+    return thing is not ABSENT and not issubclass(type(thing), places.COLLECTIONS) and not _is_own_instance(thing)
+
+
+def _is_own(thing: Any) -> bool:
+    """Return whether calling the object runs code of the program."""
+    if type(thing) is types.MethodType:
+        return _is_own(thing.__func__)
+    if type(thing) is functools.partial:
+        return _is_own(thing.func)
+    if issubclass(type(thing), type):
+        return is_defined_by_program(thing)
+    return _is_own_instance(thing) or any(own_modules.is_own_function(layer) for _, layer in layers_of(thing))
+
+
+# -- source ------------------------------------------------------------------------------------------------------------
+def _text_of(node: ast.expr | None) -> str | None:
+    return node.value if isinstance(node, ast.Constant) and type(node.value) is str else None
+
+
+def _imported(node: ast.Import | ast.ImportFrom, namespace: dict[str, Any]) -> Iterator[tuple[str, Values]]:
+    """Yield the names that an import binds, with their values as far as the modules are loaded."""
+    for alias in node.names:
+        if isinstance(node, ast.Import):
+            name = alias.name if alias.asname else alias.name.partition(".")[0]
+            yield alias.asname or name, [Value(Kind.OBJECT, sys.modules.get(name, ABSENT))]
+            continue
+        with suppress(ImportError):
+            name = importlib.util.resolve_name("." * node.level + (node.module or ""), namespace.get("__package__"))
+            module = Value(Kind.OBJECT, sys.modules.get(name, ABSENT))
+            yield alias.asname or alias.name, [places.attribute(module, alias.name)]
+
+
+def _source_of(routine: Routine) -> _Function | None:
+    code = routine.code
+    own = own_modules.known().get(str(routine.namespace.get("__name__")))
+    source = script.current()
+    if own is not None and own.file == code.co_filename:
+        body = own.tree.body
+    elif source.file == code.co_filename:
+        body = source.body
+    else:
+        body = parse_cell("".join(linecache.getlines(code.co_filename)))
+    return _find_function(body, code)
+
+
+def _find_function(nodes: Iterable[ast.AST], code: types.CodeType) -> _Function | None:
+    for node in nodes:
+        lines = [getattr(one, "lineno", 0) for one in (node, *getattr(node, "decorator_list", ()))]
+        if min(lines) <= code.co_firstlineno <= (getattr(node, "end_lineno", None) or sys.maxsize):
+            if isinstance(node, _Function) and min(lines) == code.co_firstlineno and _is_source_of(node, code):
+                return node
+            if found := _find_function(ast.iter_child_nodes(node), code):
+                return found
+    return None
+
+
+def _is_source_of(node: _Function, code: types.CodeType) -> bool:
+    if not isinstance(node, ast.Lambda):
+        return node.name == code.co_name
+    words = {getattr(one, "id", None) or getattr(one, "attr", None) for one in ast.walk(node)}
+    return code.co_name == "<lambda>" and words.issuperset(code.co_names)  # a line may have several
+
+
+@functools.lru_cache(maxsize=256)
+def parse_cell(text: str) -> list[ast.stmt]:
+    """Return the statements of a notebook's cell; none if it is no valid Python."""
+    try:
+        return script.parse(text.encode(errors="replace"), "<cell>").body
+    except (SyntaxError, ValueError):
+        return []
+
+
+def names_of_data(body: list[ast.stmt]) -> set[str]:
+    """Return the attributes and imported names that some statements use other than by calling them.
+
+    Strings count where they name an attribute: `patch("m.name")`, `getattr(m, "name")`, `vars(m)["name"]`.
+    """
+    nodes = [node for statement in body for node in ast.walk(statement)]
+    called = {node.func for node in nodes if isinstance(node, ast.Call)}
+    has_star = any(isinstance(node, ast.alias) and node.name == "*" for node in nodes)
+    names: set[str | None] = set()
+    for node in nodes:
+        match node:
+            case ast.Attribute(_, name) | ast.alias(name) if node not in called:
+                names.add(name)
+            case ast.Name(name) if has_star and node not in called:
+                names.add(name)
+            case ast.Subscript(ast.Call(ast.Name("vars")) | ast.Attribute(_, "__dict__"), key):
+                names.add(_text_of(key))
+            case ast.Call(function, arguments, keywords) if not _NAMERS.isdisjoint(script.path_of(function)):
+                names.update(str(_text_of(argument)).rpartition(".")[2] for argument in arguments)
+                names.update(keyword.arg for keyword in keywords)
+    return {name for name in names if name is not None}

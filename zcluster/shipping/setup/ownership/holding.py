@@ -1,0 +1,296 @@
+"""Keep the program's changes out of the slots of data that belongs to each process.
+
+    the program opens a pool      `_lines` is []          the slot says []: this is its *start*
+    the program appends           `_lines` is ["a"]       `rules` finds that tasks append too, so the slot still says []
+
+A runner applies a slot only when it changes, so its own data survives. A new runner gets the start.
+"""
+
+from __future__ import annotations
+
+import functools
+import types
+from typing import Any, Final
+
+from zcluster.shipping import script
+from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
+from zcluster.shipping.globals.variables import Variables
+from zcluster.shipping.pickling.mocks import is_mock
+from zcluster.shipping.pickling.plain import plain_pickle
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, own_attributes
+from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
+from zcluster.shipping.setup.module_values import Entry
+from zcluster.shipping.setup.own_modules import OwnModule
+from zcluster.shipping.setup.ownership import outside, parts
+from zcluster.shipping.setup.ownership.parts import OWN_PARTS, OwnParts, Part
+from zcluster.shipping.setup.ownership.places import COLLECTIONS, Step
+from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
+from zcluster.shipping.setup.ownership.tables import OccasionalCheck
+from zcluster.text.notices import notify
+
+Slots = dict[SlotPath, Slot]
+_NONE: Final = plain_pickle(None)
+
+
+class Holding:
+    """The data of one own module that the program has changed, and what became of it.
+
+    Attributes:
+        is_starting: the next reading gives the starts, so it finds no changes.
+        held: the entries that belong to each process as a whole.
+    """
+
+    def __init__(self, own: OwnModule, variables: Variables, rules: Rules) -> None:
+        self.is_starting = False
+        self.held: dict[SlotPath, Entry] = {}
+        self.own = own
+        self._variables = variables
+        self._rules = rules
+        self._starts: dict[SlotPath, Slots] = {}  # of the entries that have changed
+        self._verdicts: dict[SlotPath, dict[SlotPath, Verdict]] = {}  # for each entry and its subjects
+        self._divided: set[SlotPath] = set()  # the entries of which runners keep parts
+        self._changed: set[SlotPath] = set()  # unlike the starts, these outlast the pools
+        self._foreign: set[SlotPath] = set()  # what no code of the program's modules can have assigned
+        self._reported: set[tuple[SlotPath, Part]] = set()
+        self._checks: dict[SlotPath, list[OccasionalCheck]] = {}
+
+    # -- pools --------------------------------------------------------------------------------------------------------
+    def restart(self) -> set[SlotPath]:
+        """Let new runners start from the present values. Return the entries that must be read again."""
+        paths = {path for path, verdicts in self._verdicts.items() if any(one != FOLLOWS for one in verdicts.values())}
+        self.is_starting = True
+        self.held, self._starts, self._verdicts, self._divided = {}, {}, {}, set()
+        return paths
+
+    def finish(self) -> None:
+        for check in [check for checks in self._checks.values() for check in checks]:
+            check.finish()
+
+    def judged_otherwise(self) -> set[SlotPath]:
+        """Return the entries whose verdict has changed, after more code was submitted."""
+        return {
+            path
+            for path, verdicts in self._verdicts.items()
+            if path not in self.held
+            and any(self._rules.judge(self._subject(inner)) != verdict for inner, verdict in verdicts.items())
+        }
+
+    # -- entries ------------------------------------------------------------------------------------------------------
+    def has_start(self, path: SlotPath) -> bool:
+        return self.is_starting or path in self._starts
+
+    def note_change(self, path: SlotPath, slots: Slots) -> None:
+        """Keep the slots that an attribute had before its first change."""
+        self._starts[path] = slots
+
+    def held_entry(self, path: SlotPath, value: Any) -> Entry | None:
+        """Return the entry of an attribute that still belongs to each process."""
+        entry = self.held.get(path)
+        if entry is None:
+            return None
+        if value is not entry.value and not own_modules.assigns(path):
+            self._foreign.add(path)
+        if path in self._foreign or is_mock(value) or self._rules.judge(self._subject(path)) == FOLLOWS:
+            del self.held[path]
+            entry.outdated = True
+            return None
+        self._stop_comparing(entry)
+        return entry
+
+    def review(self, entry: Entry) -> None:
+        """Apply the rules to an entry that was just read."""
+        path = entry.path
+        self.held.pop(path, None)
+        self._checks.pop(path, None)
+        self._verdicts.pop(path, None)
+        if not entry.reached or entry.assigned or is_mock(entry.value) or path in self._foreign:
+            return
+        if any(slot.doubt for slot in entry.slots.values()) and self._judge(entry, path).own.get(()) is False:
+            entry.slots = {inner: slot._replace(doubt="") for inner, slot in entry.slots.items()}
+        settled: list[Part] = []
+        if path in self._starts and _is_code(entry.value):
+            self._review_function(entry)
+        elif path in self._starts and _content(entry.slots, path) is not None:
+            settled = self._review_data(entry)
+        if path not in self.held:
+            self._compare_less(entry, settled)
+
+    def _subject(self, path: SlotPath) -> Subject:
+        owner: Any = value_at(self.own.module, path[:-1])
+        last = path[-1]
+        if isinstance(last, int):
+            cells = getattr(owner, "__closure__", None) or ()
+            step = Step(id(cells[last]) if last < len(cells) else 0, "cell_contents")
+        else:
+            step = Step(id(owner if path[1:] else vars(owner)), last)
+        is_bound = path[1:] or last in vars(owner)  # otherwise the module's `__getattr__` would run
+        return Subject(self.own, path, step, value_at(self.own.module, path) if is_bound else ABSENT)
+
+    def _judge(self, entry: Entry, path: SlotPath) -> Verdict:
+        verdict = self._verdicts.setdefault(entry.path, {})[path] = self._rules.judge(self._subject(path))
+        return verdict
+
+    def _review_function(self, entry: Entry) -> None:
+        """Hold the cells, attributes and defaults of a function in which tasks keep data."""
+        start = self._starts[entry.path]
+        for path, slot in list(entry.slots.items()):
+            is_data = path != entry.path and path[-1] != "__code__" and slot.action <= Action.REBIND
+            if is_data and start.setdefault(path, slot).data != slot.data:
+                own = self._judge(entry, path).own
+                if own:
+                    entry.slots[path] = start[path]
+                    self._report(path, (), any(own.values()))
+
+    def _review_data(self, entry: Entry) -> list[Part]:
+        """Hold an attribute, or parts of it. Return the parts whose further changes need no attention."""
+        path = entry.path
+        start = self._starts[path]
+        present, first = _content(entry.slots, path), _content(start, path)
+        assert present is not None
+        if first is not None and first.data == present.data and path not in self._divided:
+            return []
+        self._changed.add(path)
+        is_rebound = first is None or type(entry.value) in PLAIN or not present.is_same_object(first)
+        if is_rebound and not own_modules.assigns(path):
+            self._foreign.add(path)
+            return []
+        verdict = self._judge(entry, path)
+        is_vacant = first is None or first.data == _NONE
+        is_inherited = not start and len(path) > 1
+        if verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
+            self._hold(entry, any(verdict.own.values()))
+        elif () in verdict.own and first is not None and not is_vacant and first.action is not Action.TOO_BIG:
+            self._hold(entry, verdict.own[()])
+        elif () in verdict.own or (verdict.own and (is_rebound or first is None or first.action > Action.REBIND)):
+            self._starts[path] = dict(entry.slots)  # tasks have had no such object yet
+        elif verdict != FOLLOWS:
+            return self._hold_parts(entry, verdict)
+        return []
+
+    def _hold(self, entry: Entry, deserves_notice: bool) -> None:
+        entry.slots = dict(self._starts[entry.path])
+        self.held[entry.path] = entry
+        self._stop_comparing(entry)
+        self._report(entry.path, (), deserves_notice)
+
+    def _stop_comparing(self, entry: Entry) -> None:
+        entry.detector, entry.rare = ChangeDetector(), ChangeDetector()
+        outside.watch(entry.detector)
+
+    def _hold_parts(self, entry: Entry, verdict: Verdict) -> list[Part]:
+        path = entry.path
+        inner = _content_path(entry.slots, path)
+        first = self._starts[path].get(inner) if verdict.own else None
+        own = list(verdict.own) if first is not None else []
+        described = OwnParts(own, first.data if first else b"", _watched(entry.value, verdict))
+        entry.slots[OWN_PARTS, *inner] = Slot(Action.KEEP, described.dump(), False)
+        self._divided.add(path)
+        outside.watch(entry.detector)
+        for part in own:
+            if verdict.own[part] and (path, part) not in self._reported:
+                self._report(path, part, parts.differs(part, described.start, entry.slots[inner].data))
+        return [part for part in own if not verdict.own[part] or (path, part) in self._reported]
+
+    # -- notices ------------------------------------------------------------------------------------------------------
+    def _report(self, path: SlotPath, part: Part, is_due: bool) -> None:
+        if is_due and (path, part) not in self._reported:
+            self._reported.add((path, part))
+            notify(
+                f"tasks write {self._title(path, part)}, so each process keeps its own, and the program's changes do "
+                f"not reach them. If they should, {self._remedy(path)}"
+            )
+
+    def _title(self, path: SlotPath, part: Part) -> str:
+        names = [self.own.spec.name]
+        for length, step in enumerate(path):
+            function = value_at(self.own.module, path[:length])
+            names.append(function.__code__.co_freevars[step] if isinstance(step, int) else step)
+        return ".".join(names) + "".join("[...]" if step is None else f".{step}" for step in part)
+
+    def _remedy(self, path: SlotPath) -> str:
+        module = self.own.spec.name
+        if any(isinstance(step, int) or step[:2] == "__" for step in path[1:]):
+            return "keep the data in a global, and name that in your script"
+        has_script = script.current().body or outside.cells() or outside.is_source_hidden()
+        if has_script and len(path) == 1:
+            return f"add `from {module} import {path[0]}` to your script"
+        name = ".".join(map(str, (module, *path)))
+        return f"add `{name} = {name}` to {'your script' if script.current().body else 'another of your modules'}"
+
+    # -- comparing ----------------------------------------------------------------------------------------------------
+    def _compare_less(self, entry: Entry, settled: list[Part]) -> None:
+        """Leave the `settled` parts out of each submit's comparison, and compare constant tables only now and then."""
+        value = entry.value
+        if not settled and not entry.detector.big and not entry.rare.big:
+            return
+        tables = {} if entry.path in self._changed and not settled else _long_tables(value)
+        if tables:
+            tables = {part: tables[part] for part in self._rules.constant_parts(self._subject(entry.path), tables)}
+        if not settled and not tables:
+            return
+        is_frequent = entry.detector.has_snapshot_of(value, own_attributes(value))
+        taken = (entry.detector if is_frequent else entry.rare).take_snapshot_of(value, own_attributes(value))
+        if taken is None:
+            return
+        if () in tables:
+            self._check_occasionally(entry, (), taken)
+            return
+        dump = taken.dump if isinstance(taken, PickleSnapshot) else self._variables.fingerprint
+        skipped = [*settled, *tables]
+        rest = PickleSnapshot(taken.value, lambda data, keep: dump(parts.without(data, skipped), keep))
+        (entry.detector if is_frequent or not rest.big else entry.rare).add_snapshot(rest)
+        for part, table in tables.items():
+            fields = value if issubclass(type(value), dict) else own_attributes(value)
+            entry.detector.add_part(functools.partial(dict.get, fields), part[0], table)
+            self._check_occasionally(entry, part, self._variables.snapshot(table))
+
+    def _check_occasionally(self, entry: Entry, part: Part, taken: Snapshot) -> None:
+        name = ".".join(map(str, (self.own.spec.name, *entry.path)))
+        remedy = f"add `{name} = {name}` to your script"
+        check = OccasionalCheck(taken, self._title(entry.path, part), remedy)
+        self._checks.setdefault(entry.path, []).append(check)
+        entry.detector.add_length(taken.value)
+        entry.detector.add_part(OccasionalCheck.seems_unchanged, check, True)
+        entry.rare.add_part(OccasionalCheck.is_unchanged, check, True)
+        outside.watch(entry.detector)
+
+
+def _is_code(value: Any) -> bool:
+    return issubclass(type(value), type | types.FunctionType | types.ModuleType) or type(value) in WRAPPERS
+
+
+def _content_path(slots: Slots, path: SlotPath) -> SlotPath:
+    return (*path, "__dict__") if (*path, "__dict__") in slots else path
+
+
+def _content(slots: Slots, path: SlotPath) -> Slot | None:
+    """Return the slot that has the data of an attribute."""
+    return slots.get(_content_path(slots, path))
+
+
+def _watched(value: Any, verdict: Verdict) -> list[Part] | None:
+    """Return the fields beside those that tasks assign whose change makes these assignments void."""
+    if not verdict.assigned:
+        return None
+    holders = {part[:length] for part in verdict.assigned for length in range(len(part))}
+    watched = set(verdict.assigned)
+    for holder in holders:
+        for found in parts.find(value, holder).values() if holder else [value]:
+            watched.update((*holder, name) for name in verdict.decisive.intersection(parts.fields_of(found) or ()))
+    return sorted(watched - (holders - verdict.assigned) - verdict.own.keys())
+
+
+def _long_tables(value: Any) -> dict[Part, Any]:
+    """Return the value if it is a long table, or else its fields that are."""
+    if _is_long(value):
+        return {(): value}
+    fields = value if type(value) is dict else own_attributes(value)
+    return {(name,): field for name, field in fields.copy().items() if type(name) is str and _is_long(field)}
+
+
+def _is_long(value: Any) -> bool:
+    kind = type(value)
+    return (
+        issubclass(kind, COLLECTIONS) and kind.__module__ in ("builtins", "collections") and len(value) > LONG_ENTRIES
+    )

@@ -1,0 +1,95 @@
+"""The names of data that the script, a notebook's cells and tests use. Such data always follows the program.
+
+Names are compared without their modules, which errs towards following.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import types
+import weakref
+from typing import Any, Final
+
+from zcluster.shipping import script
+from zcluster.shipping.globals.changes import ChangeDetector
+from zcluster.shipping.pickling.bytecode import names_in
+from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup.own_modules import OwnModule
+from zcluster.shipping.setup.ownership.data_flow import names_of_data
+
+_names: Final[weakref.WeakKeyDictionary[script.Script | OwnModule, set[str]]] = weakref.WeakKeyDictionary()
+
+
+def is_named_by_script(name: str) -> bool:
+    source = script.current()
+    if source not in _names:
+        _names[source] = names_of_data(source.body)
+    return name in _names[source]
+
+
+def is_named_without_script(name: str) -> bool:
+    """Return whether a cell, an interactive session or a test may name an attribute."""
+    pattern = re.compile(rf"(\.|\bimport\b.*\b|[\"']){re.escape(name)}\b(?!\()")
+    if any(name in cell and pattern.search(cell) for cell in cells()):
+        return True
+    if not script.current().body:
+        main = vars(sys.modules["__main__"]).copy()
+        functions = [value for value in main.values() if own_modules.is_own_function(value)]
+        if name in main or any(name in names_in(function.__code__) for function in functions):
+            return True
+    return any(name in _names_in_test(own) for own in modules() if is_test(own))
+
+
+def is_source_hidden() -> bool:
+    """Return whether the user writes the top level, but zcluster cannot read it: on standard input, or at a prompt."""
+    source, file = script.current(), vars(sys.modules["__main__"]).get("__file__")
+    is_typed = file in (None, "<stdin>") or hasattr(sys, "ps1")
+    return not source.body and not cells() and (source.edited or is_typed)
+
+
+def cells() -> list[str]:
+    history = _history()
+    return [cell for cell in history or () if type(cell) is str]
+
+
+def _history() -> list[Any] | None:
+    history = vars(sys.modules["__main__"]).get("In")
+    return history if type(history) is list else None
+
+
+def watch(detector: ChangeDetector) -> None:
+    """Count it as a change when an interactive program may have named more."""
+    history = _history()
+    if history is not None:
+        detector.add_length(history)
+    elif not script.current().body:
+        detector.add_length(vars(sys.modules["__main__"]))
+
+
+def moment() -> object:
+    """Return a value that is equal for as long as no more can have been named."""
+    return script.current(), len(_history() or ()), len(vars(sys.modules["__main__"])), len(sys.modules)
+
+
+def modules() -> list[OwnModule]:
+    return [own_modules.read(name, module) for name, module in own_modules.loaded().items()]
+
+
+def is_test(own: OwnModule) -> bool:
+    """Return whether pytest has loaded a module, or it defines a test case or test functions."""
+    if not own.is_sent and "pytest" in type(own.spec.loader).__module__:
+        return True
+    case = getattr(sys.modules.get("unittest"), "TestCase", ())
+    for name, value in vars(own.module).copy().items():
+        is_case = issubclass(type(value), type) and issubclass(value, case)
+        is_function = "pytest" in sys.modules and type(value) is types.FunctionType and name.startswith("test")
+        if (is_case or is_function) and value.__module__ == own.spec.name:
+            return True
+    return False
+
+
+def _names_in_test(own: OwnModule) -> set[str]:
+    if own not in _names:
+        _names[own] = {name.rpartition(".")[2] for name in names_in(own.code)}
+    return _names[own]

@@ -1,0 +1,327 @@
+"""Whose a value is, given who writes it and who names it. The first row that applies decides.
+
+    the script, a cell or a test names it, or another module assigns it      follows the program
+    tasks write it under a condition on `getpid()`                           each process has its own
+    tasks make a library's object on first use, and no other code writes it  each process has its own
+    tasks keep a memo in it, and no other code writes it                     each process has its own
+    a list that only a constructor names                                     each process has its own
+    tasks count in it, append to it or empty it                              each process has its own, with a notice
+    tasks store under computed keys, and no other code writes it             each process has its own, with a notice
+    anything else                                                            follows the program
+
+The rows apply to each field of an object, and to each constant key of a dictionary.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import types
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from zcluster.shipping.globals.variables import Variables
+from zcluster.shipping.pickling.modules import MAIN_MODULES
+from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
+from zcluster.shipping.setup.module_state import SlotPath
+from zcluster.shipping.setup.module_values import is_data
+from zcluster.shipping.setup.own_modules import OwnModule
+from zcluster.shipping.setup.ownership import outside, parts
+from zcluster.shipping.setup.ownership.data_flow import Search, Use, Write
+from zcluster.shipping.setup.ownership.parts import Part
+from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
+from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
+
+_TALLIES: Final = frozenset((Use.ADD, Use.REMOVE))
+_READS: Final = frozenset((Use.LEND, Use.ACT))
+
+
+class Subject(NamedTuple):
+    """The value of a global, of a class's attribute, or of a function's cell or attribute."""
+
+    own: OwnModule
+    path: SlotPath
+    step: Step
+    value: Any
+
+    @property
+    def name(self) -> str:
+        return str(self.path[-1])
+
+    def part_at(self, trail: Trail, target: int = 0) -> Part | None:
+        """Return the part of the value that a trail leads to; None if it leads elsewhere."""
+        address = None if type(self.value) in PLAIN else id(self.value)
+        for position, step in enumerate(trail):
+            if step == self.step or step.holder == address:
+                names = [one.name for one in trail[position + (step == self.step) :]]
+                while names and names[-1] is None:
+                    names.pop()
+                return tuple(names)
+        return () if target == address else None
+
+    def is_reached_by(self, value: Value) -> bool:
+        is_object = value.kind is Kind.OBJECT and type(value.thing) not in PLAIN
+        is_inside = is_object and self.part_at(value.trail, id(value.thing)) is not None
+        return is_inside or any(map(self.is_reached_by, value.inner))
+
+
+class Verdict(NamedTuple):
+    """Which parts of a value belong to each process. The empty part is the whole value.
+
+    Attributes:
+        own: for each of them, whether the program's change deserves a notice.
+        is_made_by_tasks: tasks make the value if there is none.
+        assigned: the other fields that tasks write.
+        decisive: the names of the fields whose change by the program makes those void.
+        is_reset_by_others: other code writes them too, as `fit` resets a cache. Then all that tasks name is decisive.
+    """
+
+    own: dict[Part, bool]
+    is_made_by_tasks: bool = False
+    assigned: frozenset[Part] = frozenset()
+    decisive: frozenset[str] = frozenset()
+    is_reset_by_others: bool = False
+
+
+FOLLOWS: Final = Verdict({})
+
+
+class _Finding:
+    """What is known of one subject so far."""
+
+    def __init__(self, kind: type) -> None:
+        self.kind = kind
+        self.searched = -1  # `Submitted.count` at the last search
+        self.writes: dict[Part, list[Write]] = {}
+        self.verdict = FOLLOWS
+        self.moment: object = None  # see `outside.moment`
+
+
+class Rules:
+    """Judges the data of one program's modules."""
+
+    def __init__(self, variables: Variables) -> None:
+        self.submitted = Submitted()
+        self._variables = variables
+        self._findings: dict[tuple[OwnModule, SlotPath], _Finding] = {}
+
+    def restart(self) -> None:
+        self.submitted = Submitted()
+        self._findings.clear()
+
+    def judge(self, subject: Subject) -> Verdict:
+        """Return the verdict. A part that belongs to each process stays so, unless it is named later."""
+        if outside.is_named_by_script(subject.name):
+            return FOLLOWS
+        finding = self._findings.setdefault((subject.own, subject.path), _Finding(type(subject.value)))
+        if finding.kind is not type(subject.value) and () not in finding.verdict.own:
+            finding = self._findings[subject.own, subject.path] = _Finding(type(subject.value))
+        if finding.searched != self.submitted.count:
+            self._search(subject, finding)
+        if finding.verdict != FOLLOWS and finding.moment != (moment := outside.moment()):
+            finding.verdict, finding.moment = self._without_named(subject, finding.verdict), moment
+        return finding.verdict
+
+    def _search(self, subject: Subject, finding: _Finding) -> None:
+        """Bring a finding up to date with the code that was submitted since its last search."""
+        is_due = finding.searched < 0
+        writes, search = self.submitted.search_from(max(finding.searched, 0))
+        finding.searched = self.submitted.count
+        for part, write in _writes_to(subject, writes):
+            if write.use not in _READS and write not in finding.writes.get(part, ()):
+                finding.writes.setdefault(part, []).append(write)
+                is_due = True
+        if is_due:
+            verdict = _Trial(subject, finding.writes, self.submitted, writes, search).verdict()
+            finding.verdict, finding.moment = verdict._replace(own=verdict.own | finding.verdict.own), None
+        if finding.verdict.is_reset_by_others:
+            finding.verdict = finding.verdict._replace(decisive=finding.verdict.decisive | self.submitted.names)
+
+    def _without_named(self, subject: Subject, verdict: Verdict) -> Verdict:
+        is_scripts_object = type(subject.value) not in PLAIN and self._variables.name_of(subject.value) is not None
+        if is_scripts_object or outside.is_test(subject.own) or _is_typed_in(subject):
+            return FOLLOWS
+        if any(map(_is_named, _names_of(subject))):
+            return FOLLOWS
+        own = {part: notice for part, notice in verdict.own.items() if not any(map(_is_named, filter(None, part)))}
+        return verdict._replace(own=own)
+
+    def constant_parts(self, subject: Subject, candidates: Iterable[Part]) -> list[Part]:
+        """Return those of the parts that no code is seen to change, and that no cell or test names."""
+        names = _names_of(subject)
+        if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
+            return []
+        changed = [
+            part
+            for part, write in _writes_to(subject, writes_of_program(names, subject.is_reached_by))
+            if (write.use is not Use.LEND or write.origin.module in MAIN_MODULES) and (write.target or part)
+        ]
+        return [part for part in candidates if not any(_overlap(part, other) for other in changed)]
+
+
+class _Trial:
+    """Applies the rules to one subject.
+
+    Args:
+        writes: those of the submitted code, by part.
+        latest, search: the latest search of that code, with all its writes.
+    """
+
+    def __init__(
+        self,
+        subject: Subject,
+        writes: dict[Part, list[Write]],
+        submitted: Submitted,
+        latest: list[Write],
+        search: Search,
+    ) -> None:
+        self._subject = subject
+        self._writes = writes
+        self._submitted = submitted
+        self._latest = latest
+        self._search = search
+
+    def verdict(self) -> Verdict:
+        if self._is_list_of_instances():
+            return Verdict({(): False})
+        own: dict[Part, bool] = {}
+        for part in self._writes:
+            notice = self._judge_part(part)
+            if notice is not None and not self._is_assigned_elsewhere(part):
+                own[self._widened(part)] = notice
+        own = {part: notice for part, notice in own.items() if not any(part[:n] in own for n in range(len(part)))}
+        is_made = not self._uses(()).isdisjoint((Use.FIRST_USE, Use.NEW_PROCESS))
+        assigned = frozenset(part for part in self._writes if part and None not in part and part not in own)
+        if any(write.target for write in self._writes.get((), ())):
+            assigned = frozenset()
+        resetting = {write.origin for part in assigned for write in self._other_writes(part)}
+        reset = [part for part, write in self._of_program if part and write.origin in resetting] if resetting else []
+        decisive = frozenset(str(part[-1]) for part in (*assigned, *reset))
+        return Verdict(own, is_made, assigned, decisive, bool(resetting))
+
+    def _uses(self, part: Part) -> set[Use]:
+        return {write.use for write in self._writes.get(part, ())}
+
+    def _judge_part(self, part: Part) -> bool | None:
+        """Return None if the part follows the program, or else whether the program's change deserves a notice."""
+        uses = self._uses(part)
+        values = list(parts.find(self._subject.value, part).values()) if part else [self._subject.value]
+        if part and not (values and is_data(self._subject.value, True)):
+            return None
+        if Use.NEW_PROCESS in uses or self._is_made_with_library_object(part):
+            return False
+        if Use.MEMO in uses and Use.ADD not in uses:
+            if not self._has_other_writers(part):
+                return False
+            return True if isinstance(values[0], set) else None
+        is_stored_by_tasks = Use.STORE in uses and not self._has_other_writers(part)
+        if uses & _TALLIES or is_stored_by_tasks or (type(values[0]) is bool and self._is_made_with_tally(part)):
+            return True
+        return None
+
+    def _widened(self, part: Part) -> Part:
+        """Return the outermost holder of a part that tasks replace or add items to, or else the part."""
+        for length in range(len(part)):
+            holder = part[:length]
+            values = parts.find(self._subject.value, holder).values() if holder else [self._subject.value]
+            makes_items = part[length] is None and any(isinstance(value, COUNTERS) for value in values)
+            if makes_items or self._uses(holder) - {Use.FIRST_USE}:
+                while holder and holder[-1] is None:
+                    holder = holder[:-1]
+                return holder
+        return part
+
+    def _made_beside(self, part: Part) -> set[Step]:
+        return {step for write in self._writes[part] if write.use is Use.FIRST_USE for step in write.beside}
+
+    def _is_made_with_library_object(self, part: Part) -> bool:
+        beside = self._made_beside(part)
+        things = [self._search.things.get(step, ABSENT) for step in beside]
+        if not any(thing is not ABSENT and not is_data(thing, True) for thing in things):
+            return False
+        names = {step.name for step in beside if step.name}
+        writes = writes_of_program(names | _names_of(self._subject), self._subject.is_reached_by)
+        others = [write for write in writes if self._is_by_other(write)]
+        return not any(map(_is_named, names)) and all(beside.isdisjoint(write.trail) for write in others)
+
+    def _is_made_with_tally(self, part: Part) -> bool:
+        """Return whether a flag stands for work that makes data of each process, so that each must do that work."""
+        tallied = {write.trail[-1] for write in self._latest if write.use in _TALLIES and write.trail}
+        return not tallied.isdisjoint(self._made_beside(part))
+
+    def _is_list_of_instances(self) -> bool:
+        subject = self._subject
+        name = subject.name
+        users = subject.own.functions_naming({name}) if type(subject.value) is list else []
+        if not users or any(code.co_name not in CONSTRUCTORS for code in users):
+            return False
+        names = _names_of(subject)
+        if any(own.functions_naming(names) != (users if own is subject.own else []) for own in outside.modules()):
+            return False
+        writes = [write for part, write in self._of_program if not part]
+        is_appended = [write.use is Use.ADD and write.origin.name.endswith(CONSTRUCTORS) for write in writes]
+        return bool(writes) and all(is_appended)
+
+    # -- the rest of the program --------------------------------------------------------------------------------------
+    @functools.cached_property
+    def _of_program(self) -> list[tuple[Part, Write]]:
+        writes = writes_of_program(_names_of(self._subject), self._subject.is_reached_by)
+        return _writes_to(self._subject, writes)
+
+    def _is_by_other(self, write: Write) -> bool:
+        is_own_import = write.origin == (self._subject.own.spec.name, "")
+        return write.use is not Use.LEND and write.origin not in self._submitted.origins and not is_own_import
+
+    def _other_writes(self, part: Part) -> list[Write]:
+        return [write for other, write in self._of_program if _overlap(part, other) and self._is_by_other(write)]
+
+    def _has_other_writers(self, part: Part) -> bool:
+        return bool(self._other_writes(part))
+
+    def _is_assigned_elsewhere(self, part: Part) -> bool:
+        """Return whether another module, in code that is not submitted, assigns the part or one that holds it."""
+        home = self._subject.own.spec.name
+        for other, write in self._of_program:
+            is_assignment = not write.target and write.use not in _READS and other == part[: len(other)]
+            is_of_subject = other or write.trail[-1:] == (self._subject.step,)
+            if is_assignment and is_of_subject and write.origin.module != home and self._is_by_other(write):
+                return not other or not _defines_holder(self._subject, other, write)
+        return False
+
+
+def _defines_holder(subject: Subject, part: Part, write: Write) -> bool:
+    """Return whether a write of a field stands in a module that defines the class of its object, or a base of it."""
+    holders = parts.find(subject.value, part[:-1]).values() if part[:-1] else [subject.value]
+    return any(cls.__module__ == write.origin.module for holder in holders for cls in type(holder).__mro__)
+
+
+def _writes_to(subject: Subject, writes: Iterable[Write]) -> list[tuple[Part, Write]]:
+    found = [(subject.part_at(write.trail, write.target), write) for write in writes]
+    return [(part, write) for part, write in found if part is not None]
+
+
+def _overlap(part: Part, other: Part) -> bool:
+    return all(None in pair or pair[0] == pair[1] for pair in zip(part, other, strict=False))
+
+
+def _names_of(subject: Subject) -> set[str]:
+    """Return the names under which the own modules have the value."""
+    names = {subject.name}
+    if type(subject.value) not in PLAIN:
+        for own in outside.modules():
+            names.update(name for name, value in vars(own.module).copy().items() if value is subject.value)
+    return names
+
+
+def _is_named(name: str) -> bool:
+    return outside.is_named_by_script(name) or outside.is_named_without_script(name)
+
+
+def _is_typed_in(subject: Subject) -> bool:
+    """Return whether statements that zcluster cannot read may name the value: it is public, and they have its owner."""
+    if subject.name.startswith("_") or not outside.is_source_hidden():
+        return False
+    owner = vars(subject.own.module).get(str(subject.path[0]))
+    package = sys.modules.get(subject.own.spec.name.partition(".")[0])
+    owners = [subject.own.module, package, *([owner] if isinstance(owner, type | types.FunctionType) else [])]
+    return any(value is one for value in vars(sys.modules["__main__"]).copy().values() for one in owners)

@@ -1,0 +1,160 @@
+"""Who writes the data of modules: the submitted code, and the rest of the program.
+
+A submit only notes its code. That code is searched when `rules` first asks about it.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import types
+import weakref
+from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zcluster.shipping import script
+from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.pickling.classes import is_defined_by_program
+from zcluster.shipping.pickling.modules import globals_of, module_name
+from zcluster.shipping.setup.module_state import layers_of
+from zcluster.shipping.setup.own_modules import is_own_function
+from zcluster.shipping.setup.ownership import outside
+from zcluster.shipping.setup.ownership.data_flow import Origin, Routine, Search, Write, parse_cell
+from zcluster.shipping.setup.ownership.places import Kind, Value, attribute, class_of
+
+GETTERS_DEPTH_MAX: Final = 4
+
+
+class _Root(NamedTuple):
+    """A function that a task may call, or a class whose instances it may get.
+
+    Attributes:
+        reference: weak, because a function may hold much data. `code` and `module` outlast it.
+        method: the method of the class that a task may call.
+    """
+
+    reference: Callable[[], Any]
+    code: types.CodeType | None = None
+    module: str = ""
+    method: str = "__call__"
+
+
+class Submitted:
+    """The code that was submitted since the program's pools were opened.
+
+    Attributes:
+        count: grows with each new function or class.
+        origins, names: see `Search`. They cover the code that was searched so far.
+    """
+
+    def __init__(self) -> None:
+        self.origins: set[Origin] = set()
+        self.names: set[str] = set()
+        self._roots: list[_Root] = []
+        self._keys: set[object] = set()
+        self._methods: set[str] = set()
+        self._searches: dict[int, tuple[list[Write], Search]] = {}
+
+    @property
+    def count(self) -> int:
+        return len(self._roots)
+
+    def add_callable(self, function: Any) -> None:
+        """Note what is submitted as the function of a task."""
+        while type(function) is functools.partial:
+            function = function.func
+        if type(function) is types.MethodType:
+            owner = function.__self__
+            self._add_class(_class_of(owner), function.__name__)
+        elif issubclass(type(function), type):
+            self._add_class(function, "__init__")
+        else:
+            self.add([function])
+
+    def add(self, code: Iterable[Any]) -> None:
+        """Note the functions and classes that go with a task. See `Pickler.code`."""
+        for item in code:
+            value = globals_of(item.module).get(item.variable) if type(item) is GlobalName else item
+            function = next((layer for _, layer in layers_of(value) if is_own_function(layer)), None)
+            if function is None:
+                self._add_class(_class_of(value), "__call__")
+            elif (key := (function.__code__, id(function.__globals__))) not in self._keys:
+                self._keys.add(key)
+                self._roots.append(_Root(weakref.ref(function), function.__code__, module_name(function.__globals__)))
+
+    def _add_class(self, cls: type, method: str) -> None:
+        key = (id(cls), cls.__qualname__, method)
+        if key not in self._keys and is_defined_by_program(cls):
+            self._keys.add(key)
+            self._roots.append(_Root(weakref.ref(cls), method=method))
+
+    def forget(self, gone: Container[str]) -> None:
+        self._roots = [root._replace(code=None) if root.module in gone else root for root in self._roots]
+
+    def drop_searches(self) -> None:
+        """Call this before the program goes on. A search refers to objects as they were."""
+        self._searches.clear()
+
+    def search_from(self, start: int) -> tuple[list[Write], Search]:
+        """Return the writes that the code has gained since `count` was `start`."""
+        if start not in self._searches:
+            search, writes = Search(), []
+            search.methods |= self._methods
+            for root in self._roots:
+                if root.code is None and issubclass(type(cls := root.reference()), type):
+                    search.classes[id(cls)] = cls
+            for root in self._roots[start:]:
+                writes += _follow(search, root)
+            writes += search.run_methods()
+            self.origins |= search.origins
+            self.names |= search.names
+            self._methods |= search.methods
+            self._searches[start] = list(dict.fromkeys(writes)), search
+        return self._searches[start]
+
+
+def _class_of(value: Any) -> type:
+    return class_of(Value(Kind.OBJECT, value))
+
+
+def _follow(search: Search, root: _Root) -> list[Write]:
+    value = root.reference()
+    if issubclass(type(value), type) and root.method != "__init__":
+        return search.call(attribute(Value(Kind.INSTANCE, value), root.method)).writes
+    if value is not None:
+        return search.call(Value(Kind.OBJECT, value)).writes
+    if root.code is not None:
+        with suppress(ImportError):
+            return search.run(Routine(root.code, globals_of(root.module), {}, {})).writes
+    return []
+
+
+def writes_of_program(names: set[str], leads_to_data: Callable[[Value], bool]) -> list[Write]:
+    """Return the writes of all code that may get at some data, whether or not it was submitted.
+
+    Args:
+        names: the names of the data.
+        leads_to_data: tells the results of getters, whose callers are searched too.
+    """
+    modules = outside.modules()
+    names = set(names)
+    for _ in range(GETTERS_DEPTH_MAX):
+        search, writes, getters = Search(names), [], set()
+        for own in modules:
+            for code in own.functions_naming(names):
+                outcome = search.run_as_written(code, vars(own.module))
+                writes += outcome.writes
+                if any(map(leads_to_data, outcome.results)):
+                    getters.add(code.co_name)
+        if getters <= names:
+            break
+        names |= getters
+    for own in modules:
+        if not names.isdisjoint(own.code.co_names):
+            outcome = search.run_top_level(own.tree.body, vars(own.module))
+            writes += [write for write in outcome.writes if not write.target and not write.origin.name]
+    cells = [parse_cell(cell) for cell in outside.cells() if any(name in cell for name in names)]
+    for body in (script.current().body, *cells):
+        writes += search.run_top_level(body, vars(sys.modules["__main__"])).writes
+    return writes
