@@ -12,6 +12,7 @@ import signal
 import sys
 
 PROGRAM_SECONDS_MAX = 200
+TRACKER = "multiprocessing.resource_tracker"
 
 
 def run_program(directory, is_preloaded):
@@ -31,6 +32,9 @@ def run_program(directory, is_preloaded):
 def main(modules):
     for name in modules:
         importlib.import_module(name)
+    if TRACKER in modules:
+        # Each program that spawns a process would otherwise start an interpreter for this, too.
+        sys.modules[TRACKER].ensure_running()
     gc.freeze()
     for line in sys.stdin:
         child = os.fork()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
+import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -275,6 +276,10 @@ def walk(steps: Steps) -> Iterator[Step]:
         yield from walk(step.inner)
 
 
+def uses_pool(step: Step) -> bool:
+    return any(re.search(r"[( ]pool\d*[,.]", statement) for statement in step.statements)
+
+
 def without_steps(steps: Steps, positions: Collection[int]) -> Steps:
     """Drop the steps at these positions of `walk`, but keep what they enclose, and the clients that it needs."""
     counter = itertools.count()
@@ -284,7 +289,7 @@ def without_steps(steps: Steps, positions: Collection[int]) -> Steps:
         for step in steps:
             is_dropped = next(counter) in positions
             inner = prune(step.inner)
-            is_needed = step.kind == "open" and any("(pool" in other.statements[0] for other in walk(inner))
+            is_needed = step.kind == "open" and any(map(uses_pool, walk(inner)))
             if is_dropped and not is_needed:
                 kept += inner
             else:

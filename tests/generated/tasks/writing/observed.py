@@ -1,0 +1,59 @@
+"""Open a pool, and record what its tasks return. Each generated program imports a copy of this file.
+
+The file `system` says which pool to open. An observation is a line of the file `observations`. The module keeps no
+state, because zcluster would send that to the tasks.
+"""
+
+import json
+import multiprocessing
+import os
+from concurrent.futures import Future, ProcessPoolExecutor
+from functools import partial
+
+TIMEOUT_S = 60
+DIRECTORY = os.path.dirname(os.path.abspath(__file__))
+
+
+def record(role, module="", own=None, read=None, expected=None):
+    observation = {"role": role, "module": module, "own": repr(own), "read": repr(read), "expected": repr(expected)}
+    with open(os.path.join(DIRECTORY, "observations"), "a") as observations:
+        print(json.dumps(observation), file=observations)
+
+
+def pool(opener):
+    """Return a pool with one process, so that every task meets what the earlier ones wrote."""
+    record("open")
+    with open(os.path.join(DIRECTORY, "system")) as file:
+        system = file.read().strip()
+    if system != "zcluster":
+        return ProcessPoolExecutor(1, multiprocessing.get_context(system))
+    import zcluster
+
+    cluster = os.getenv("ZCLUSTER_NAME")
+    return getattr(zcluster, opener)(cluster) if cluster else zcluster.Executor(1)
+
+
+class Call:
+    """A submit or a map. `expected` is what its tasks should read of the data that follows the program."""
+
+    def __init__(self, role, module, pending, expected):
+        self.role = role
+        self.module = module
+        self.pending = pending
+        self.expected = expected
+
+    def result(self):
+        """Wait, record, and return the numbers that the tasks have handed back."""
+        results = [self.pending.result(TIMEOUT_S)] if isinstance(self.pending, Future) else list(self.pending)
+        handed_back = []
+        for result in results:
+            own, read = (None, result) if self.role == "follower" else result
+            record(self.role, self.module, own, read, self.expected)
+            handed_back += own or []
+        return handed_back
+
+
+writer = partial(Call, "writer")
+reader = partial(Call, "reader")
+follower = partial(Call, "follower")
+program = partial(record, "program")
