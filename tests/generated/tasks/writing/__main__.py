@@ -50,7 +50,7 @@ def run_seeds(host: str, seeds: range, options: argparse.Namespace) -> Counter[s
                 if options.save:
                     save(program, host, seed, options.save / f"{host}-{seed}")
             if done % 50 == 0 or done == len(seeds):
-                print(f"{host}: {done} of {len(seeds)} programs, {judge.compared_calls} agreed values", flush=True)
+                print(f"{host}: {done} of {len(seeds)} programs, {judge.compared_calls} values", flush=True)
     return symptoms
 
 

@@ -80,6 +80,8 @@ CONTAINERS = {
         ("for row in {0}.values():\n    row.clear()", "{0}[0].clear()\n{0}[1].clear()"),
     ),
     "cell": Container("[0]", "[{0}]", "[{0}[0]]", ("{0}[0] += x",), ("{0}[0] = 0",)),
+    "pair": Container("([], [])", "([{0}], [])", "{0}[0] + {0}[1]", ("{0}[x % 2].append(x)",)),
+    "array": Container('array.array("q")', 'array.array("q", [{0}])', "list({0})", ("{0}.append(x)",), ("del {0}[:]",)),
     "number": Container("0", "{0}", "[{0}]", ("{0} += 1", "{0} += x", "{0} = {0} + x", "{0} -= 1")),
     "text": Container('""', '"{0} "', "[int(word) for word in {0}.split()]", ('{0} += f"{{x}} "',)),
 }
@@ -130,7 +132,22 @@ WORK = {
     "history": "def work(x):\n    note(x)\n    return noted(), setting()",
     "flush": "def work(x):\n    note(x)\n    return take(), setting()",
     "batch": "def work(x):\n    note(x)\n    return take() if len(noted()) > 2 else [], setting()",
-    "finally": "def work(x):\n    try:\n        note(x)\n        return noted(), setting()\n    finally:\n        take()",
+    "finally": """\
+def work(x):
+    try:
+        note(x)
+        return noted(), setting()
+    finally:
+        take()""",
+    "lock": "lock = threading.Lock()\n\ndef work(x):\n    with lock:\n        note(x)\n    return noted(), setting()",
+    "generator": """\
+def rows(x):
+    note(x)
+    yield from noted()
+
+def work(x):
+    return list(rows(x)), setting()""",
+    "callback": "def work(x):\n    list(map(note, [x, x + 1]))\n    return noted(), setting()",
     "comprehension": "def work(x):\n    [note(number) for number in (x, x + 1)]\n    return take(), setting()",
     "inner-function": "def work(x):\n    def step():\n        note(x)\n    step()\n    return noted(), setting()",
     "decorator": """\
@@ -185,6 +202,8 @@ class Idiom:
     source: str
     calls: tuple[str, ...] = ()
     is_silent: bool = True
+    setting: str = ""
+    """An expression for what `work` reads of the idiom's own data, if that follows the program."""
 
 
 IDIOMS = {
@@ -332,6 +351,127 @@ def work(x):
         ("Order({})",),
         is_silent=False,
     ),
+    "next-number": Idiom(
+        "_numbers = itertools.count()\n\ndef work(x):\n    return [next(_numbers)], setting()",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "function-attribute": Idiom(
+        """\
+def counted(function):
+    @functools.wraps(function)
+    def wrapper(x):
+        wrapper.calls += 1
+        return function(x)
+    wrapper.calls = 0
+    return wrapper
+
+@counted
+def work(x):
+    return [work.calls], setting()""",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "closure": Idiom(
+        """\
+def recorder():
+    seen = []
+    def record(x):
+        seen.append(x)
+        return list(seen)
+    return record
+
+record = recorder()
+
+def work(x):
+    return record(x), setting()""",
+        ("record({})",),
+        is_silent=False,
+    ),
+    "mutable-default": Idiom(
+        "def work(x, seen=[]):\n    seen.append(x)\n    return list(seen), setting()", ("work({})",), is_silent=False
+    ),
+    "statistics-by-key": Idiom(
+        """\
+STATISTICS = {"calls": 0, "failed": []}
+
+def work(x):
+    STATISTICS["calls"] += 1
+    if x % 2:
+        STATISTICS["failed"].append(x)
+    return [STATISTICS["calls"], *STATISTICS["failed"]], setting()""",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "objects-by-key": Idiom(
+        """\
+class Timer:
+    def __init__(self):
+        self.total = 0
+
+    def observe(self, x):
+        self.total += x
+        return self.total
+
+TIMERS = {"even": Timer(), "odd": Timer()}
+
+def work(x):
+    return [TIMERS["odd" if x % 2 else "even"].observe(x)], setting()""",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "list-subclass": Idiom(
+        """\
+class Journal(list):
+    def write(self, x):
+        self.append(x)
+
+journal = Journal()
+
+def work(x):
+    journal.write(x)
+    return list(journal), setting()""",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "seen-set": Idiom(
+        """\
+_seen = set()
+
+def work(x):
+    if x % 4 in _seen:
+        return [0], setting()
+    _seen.add(x % 4)
+    return [1], setting()""",
+        ("work({})",),
+        is_silent=False,
+    ),
+    "derived-field": Idiom(
+        """\
+class Model:
+    def __init__(self):
+        self.fit(0)
+
+    def fit(self, x):
+        self.weight = x
+        self.compiled = None
+
+    def predict(self):
+        if self.compiled is None:
+            self.compiled = [self.weight]
+        return self.compiled[0]
+
+model = Model()
+
+def fit(x):
+    model.fit(x)
+
+def work(x):
+    return [], [model.predict(), *setting()[1:]]""",
+        ("fit({})",),
+        is_silent=False,
+        setting="model.weight",
+    ),
     "class-list": Idiom(
         """\
 class Job:
@@ -383,6 +523,23 @@ ROUTES = {
     "default-argument": Route("{r}.relay", relay="import {m}\n\ndef relay(x, step={m}.{f}):\n    return step(x)"),
     "dispatch": Route(
         "{r}.relay", relay='import {m}\n\nSTEPS = {{"a": {m}.{f}}}\n\ndef relay(x):\n    return STEPS["a"](x)'
+    ),
+    "field-of-argument": Route(
+        "{r}.relay, {r}.Job({m}.{f})",
+        relay="class Job:\n    def __init__(self, step):\n        self.step = step\n\n"
+        "def relay(job, x):\n    return job.step(x)",
+    ),
+    "property": Route(
+        "{r}.relay",
+        relay="import {m}\n\nclass Job:\n    def __init__(self, x):\n        self.x = x\n\n"
+        "    @property\n    def outcome(self):\n        return {m}.{f}(self.x)\n\n"
+        "def relay(x):\n    return Job(x).outcome",
+    ),
+    "module-object": Route(
+        "{r}.relay", relay="import {m}\n\n" + JOB + "\n\njob = Job()\n\ndef relay(x):\n    return job.run(x)"
+    ),
+    "static-method": Route(
+        "{r}.Job.run", relay="import {m}\n\nclass Job:\n    @staticmethod\n    def run(x):\n        return {m}.{f}(x)"
     ),
     "bound": Route("{r}.Job().run", relay="import {m}\n\n" + JOB),
     "callable": Route("{r}.Job()", relay="import {m}\n\n" + JOB.replace("run", "__call__")),

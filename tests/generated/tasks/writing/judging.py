@@ -68,6 +68,10 @@ def run(launcher: Launcher, program: Program, host: str, seed: int, system: str)
     return Run([Observation(**json.loads(line)) for line in lines], exit_code, output)
 
 
+def own_values(finished: Run) -> list[str]:
+    return [observation.own for observation in finished.observations]
+
+
 def agreed_values(forked: Run, spawned: Run) -> dict[int, str]:
     """Return what the standard pool gives for written data, by the position of the observation.
 
@@ -120,24 +124,29 @@ class Judge:
     compared_calls: int = 0
 
     def first_failure(self, program: Program, seed: int) -> Failure | None:
-        standard = []
-        for system in ("fork", "spawn"):
-            standard.append(run(self.standard_launcher, program, "script", seed, system))
-            if standard[-1].exit_code:
-                return Failure(f"the program fails under {system}", standard[-1].output[-3000:])
-        agreed = agreed_values(*standard)
         actual = run(self.launcher, program, self.host, seed, "zcluster")
-        self.compared_calls += len(agreed)
-        failure = wrong_value(actual, agreed) or exit_failure(actual.exit_code, actual.output)
-        if not failure and len(actual.observations) != len(standard[0].observations):
+        self.compared_calls += len(actual.observations)
+        forked = spawned = run(self.standard_launcher, program, "script", seed, "fork")
+        if own_values(actual) != own_values(forked):
+            # Spawning is slow, and cannot change the verdict on a value that fork gives too.
+            spawned = run(self.standard_launcher, program, "script", seed, "spawn")
+        for standard in (forked, spawned):
+            if standard.exit_code:
+                return Failure("the program fails on the standard pool", standard.output[-3000:])
+        failure = wrong_value(actual, agreed_values(forked, spawned)) or exit_failure(actual.exit_code, actual.output)
+        if not failure and len(actual.observations) != len(forked.observations):
             return Failure("results are missing", actual.output[-3000:])
         return failure or wrong_message(actual, program)
 
     def shrink(self, program: Program, seed: int, failure: Failure) -> tuple[Program, Failure]:
+        """Drop steps and then unused functions, as long as the symptom stays the same."""
         steps, failure = shrink(
             program.steps, failure, lambda steps: self.first_failure(replace(program, steps=steps), seed)
         )
-        return replace(program, steps=steps), failure
+        shorter = replace(program, steps=steps)
+        shortest = shorter.without_unused_functions()
+        found = self.first_failure(shortest, seed)
+        return (shortest, found) if found and found.symptom == failure.symptom else (shorter, failure)
 
 
 @contextmanager

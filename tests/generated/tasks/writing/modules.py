@@ -21,8 +21,8 @@ from tests.generated.tasks.writing.idioms import ACCESSES, CONTAINERS, HOMES, ID
 SORTS = {"written": 10, "idiom": 4, "read": 2, "named": 2}
 """The weights of the sorts of modules. Tasks write the data of a `named` one too, but it is assigned from outside."""
 LIBRARIES = (
-    *("bisect", "collections", "contextlib", "copy", "dataclasses", "functools", "heapq", "itertools", "os"),
-    *("textwrap", "types"),
+    *("array", "bisect", "collections", "contextlib", "copy", "dataclasses", "functools", "heapq", "itertools", "os"),
+    *("textwrap", "threading", "types"),
 )
 NAMES = ("lines", "_lines", "counts", "_counts", "items", "_pending")
 """They are few, so that a name often means written data in one module and something else in another."""
@@ -31,6 +31,15 @@ TABLES = (
     ('[f"word {number}" for number in range(5000)]', "TABLE[7]"),
     ('{f"word {number}" for number in range(5000)}', '"word 7" in TABLE'),
 )
+PRICES = "PRICES = {number: 0 for number in range(5000)}"
+REVISIONS = (
+    "def revise(x):\n    PRICES[7] = x",
+    "def revise(x):\n    PRICES.update({7: x})",
+    "def revise(x):\n    for key in PRICES:\n        PRICES[key] += x",
+    "def revise(x):\n    prices = PRICES\n    prices[7] = x",
+    "def revise(x):\n    global PRICES\n    PRICES = PRICES | {7: x}",
+)
+"""Changes that keep the length of a long table."""
 MERGE = "def merge(numbers):\n    for number in numbers:\n        note(number)"
 PEEK = "def peek(x):\n    return noted(), setting()"
 
@@ -49,14 +58,14 @@ class Data:
 
 @dataclass
 class Module:
-    """`calls` are what the program may call, with `{}` for a number. `features` name the choices that were drawn."""
+    """`calls` are what the program may call, with `{}` for a number."""
 
     name: str
     sort: str
     source: str = ""
     written: Data | None = None
+    read: Data | None = None
     calls: list[str] = field(default_factory=list)
-    features: set[str] = field(default_factory=set)
     is_silent: bool = True
 
 
@@ -66,22 +75,17 @@ class ModuleWriter:
         self.allowed = features
         sorts = [sort for sort in SORTS if sort in features]
         self.module = Module(name, chance.choices(sorts, [SORTS[sort] for sort in sorts])[0])
-        self.module.features.add(self.module.sort)
         self.data: list[Data] = []
         self.methods: dict[str, list[str]] = {home: [] for home in HOMES}
         self.functions: list[str] = []
+        self.setting_parts: list[str] = []
 
     def choose(self, features: Collection[str]) -> str:
         """Return one of these features. The first is the plainest, and stands in if none is allowed."""
-        feature = self.random.choice([each for each in features if each in self.allowed] or [next(iter(features))])
-        self.module.features.add(feature)
-        return feature
+        return self.random.choice([each for each in features if each in self.allowed] or [next(iter(features))])
 
     def happens(self, feature: str, probability: float) -> bool:
-        if self.random.random() >= probability or feature not in self.allowed:
-            return False
-        self.module.features.add(feature)
-        return True
+        return self.random.random() < probability and feature in self.allowed
 
     def draw(self) -> Module:
         module = self.module
@@ -98,6 +102,7 @@ class ModuleWriter:
             self.functions.append(idiom.source)
             module.calls += idiom.calls
             module.is_silent = idiom.is_silent
+            self.setting_parts += filter(None, [idiom.setting])
         else:
             self.functions.append(self.random.choice(READING_WORK))
         self.draw_setting(names[1], self.random.choice([home, home, "global"]))
@@ -106,15 +111,19 @@ class ModuleWriter:
         return module
 
     def draw_setting(self, name: str, home: str) -> None:
-        parts = []
+        parts = self.setting_parts
         if self.module.sort == "read" or self.happens("setting", 0.6):
-            self.draw_data(name, home, "configure", "configured", "reset")
+            self.module.read = self.draw_data(name, home, "configure", "configured", "reset")
             self.module.calls += ["configure({})", "configure({})", "reset()"]
             parts.append("configured()")
         if self.happens("table", 0.15):
             table, look_up = self.random.choice(TABLES)
             self.functions.append(f"TABLE = {table}")
             parts.append(look_up)
+        if self.happens("revised-table", 0.1):
+            self.functions += [PRICES, self.random.choice(REVISIONS)]
+            self.module.calls.append("revise({})")
+            parts.append("PRICES[7]")
         self.functions.append(f"def setting():\n    return [{', '.join(parts)}]")
 
     def draw_data(self, name: str, home: str, add: str, read: str, take: str) -> Data:
@@ -140,13 +149,12 @@ class ModuleWriter:
     def define(self, data: Data, name: str, parameter: str, body: str) -> None:
         """Define a function whose body has `{0}` for the data."""
         home = HOMES[data.home]
-        rebinds = bool(re.search(r"\{0\} [-+|]?= ", body))
-        accesses = ["direct"] if rebinds else ["direct", "alias", "getter", "parameter"]
+        accesses = ["direct"] if rebinds(body) else ["direct", "alias", "getter", "parameter"]
         accesses += ["owner-parameter", "owner-getter"] if home.owner else []
         accesses += ["method", "method", "bound-method"] if home.receiver else []
         access = self.choose(accesses)
         lines = [body.format(data.path)]
-        if access == "direct" and rebinds and not home.owner:
+        if access == "direct" and rebinds(body) and not home.owner:
             lines.insert(0, f"global {data.name}")
         elif access == "alias":
             lines = [f"target = {data.path}", body.format("target")]
@@ -182,6 +190,22 @@ class ModuleWriter:
         return sources
 
 
+def rebinds(code: str) -> bool:
+    """Return whether this code assigns to the name of the data, which is `{0}`."""
+    return bool(re.search(r"\{0\} [-+|]?= ", code))
+
+
+def without_unused(source: str, used_elsewhere: set[str]) -> str:
+    """Drop the functions of a module that nothing names."""
+    parts = source.split("\n\n")
+    for part in parts:
+        defined = re.match(r"def (\w+)", part)
+        rest = "\n\n".join(other for other in parts if other is not part)
+        if defined and defined[1] not in used_elsewhere | words(rest):
+            return without_unused(rest, used_elsewhere)
+    return source
+
+
 def listed(*arguments: str) -> str:
     return ", ".join(filter(None, arguments))
 
@@ -193,5 +217,5 @@ MODULE_FEATURES = (
     *ACCESSES,
     *WORK,
     *IDIOMS,
-    *("setting", "table", "changed-copy", "swap"),
+    *("setting", "table", "revised-table", "changed-copy", "swap"),
 )

@@ -20,17 +20,17 @@ def record(role, module="", own=None, read=None, expected=None):
         print(json.dumps(observation), file=observations)
 
 
-def pool(opener):
+def pool(opener, **options):
     """Return a pool with one process, so that every task meets what the earlier ones wrote."""
     record("open")
     with open(os.path.join(DIRECTORY, "system")) as file:
         system = file.read().strip()
     if system != "zcluster":
-        return ProcessPoolExecutor(1, multiprocessing.get_context(system))
+        return ProcessPoolExecutor(1, multiprocessing.get_context(system), **options)
     import zcluster
 
     cluster = os.getenv("ZCLUSTER_NAME")
-    return getattr(zcluster, opener)(cluster) if cluster else zcluster.Executor(1)
+    return getattr(zcluster, opener)(cluster, **options) if cluster else zcluster.Executor(1, **options)
 
 
 class Call:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tests.generated.tasks.hosts import CELL_BORDER, IPYTHON, PYTEST, block, statements, words
 from tests.generated.tasks.sequences import Step, Steps
 from tests.generated.tasks.writing.idioms import ROUTES
-from tests.generated.tasks.writing.modules import MODULE_FEATURES, Module, ModuleWriter
+from tests.generated.tasks.writing.modules import MODULE_FEATURES, Module, ModuleWriter, rebinds, without_unused
 
 HOSTS = ("runpy", "script", "ipython", "pytest")
-STEP_FEATURES = ("early-call", "map", "queue", "loop", "hand-back", "peek", "later-pool", "second-pool")
+STEP_FEATURES = (
+    *("early-call", "map", "queue", "loop", "hand-back", "peek", "later-pool", "second-pool", "initializer"),
+    *("assigned-setting", "other-appends"),
+)
 ASSIGNMENTS = ("assign", "setattr", "patch", "other-assigns")
 FEATURES = (*MODULE_FEATURES, *ROUTES, *STEP_FEATURES, *ASSIGNMENTS)
 MODULE_NAMES = ("audit", "metrics", "scoring")
@@ -34,7 +38,7 @@ class Program:
         needed = words("\n".join(body))
         definitions = [source for name, source in self.definitions.items() if name in needed]
         needed |= words("\n".join(definitions))
-        imported = [name for name in ("collections", "functools", "observed", *self.sources) if name in needed]
+        imported = [name for name in ("array", "collections", "functools", "observed", *self.sources) if name in needed]
         head = [f"import {name}" for name in imported] + definitions
         modules = {f"{name}.py": source for name, source in self.sources.items() if name in needed}
         if host == "ipython":
@@ -45,6 +49,14 @@ class Program:
             head.append(block("def main():", body))
             body = ["main()"]
         return {"main.py": "\n".join([*head, block('if __name__ == "__main__":', body)]), **modules}
+
+    def without_unused_functions(self) -> Program:
+        files = self.files("script", seed=0)
+        sources = dict(self.sources)
+        for module in self.modules:
+            others = "\n".join(source for name, source in files.items() if name != f"{module.name}.py")
+            sources[module.name] = without_unused(module.source, set(re.findall(r"\w+", others)))
+        return replace(self, sources=sources)
 
 
 class Generator:
@@ -90,9 +102,13 @@ class Generator:
 
     def opened(self, pool: str, inner: Steps) -> Step:
         opener = self.random.choice(["Executor", "Executor", "connect"])
+        arguments = f'"{opener}"'
+        first = self.modules[0]
+        if opener == "Executor" and first.sort == "written" and self.happens("initializer", 0.1):
+            arguments += f", initializer={first.name}.note, initargs=({next(self.numbers)},)"
         if opener == "connect" or self.random.random() < 0.5:
-            return Step("open", (f'with observed.pool("{opener}") as {pool}:',), inner)
-        return Step("open", (f'{pool} = observed.pool("{opener}")',), inner, f"{pool}.shutdown()")
+            return Step("open", (f"with observed.pool({arguments}) as {pool}:",), inner)
+        return Step("open", (f"{pool} = observed.pool({arguments})",), inner, f"{pool}.shutdown()")
 
     def draw_stretch(self) -> Steps:
         is_queued = self.happens("queue", 0.3)
@@ -105,7 +121,7 @@ class Generator:
             steps.append(self.task(module, is_queued))
             if self.random.random() < 0.7:
                 steps += self.program_call(module)
-        has_assignment = any(step.kind in ASSIGNMENTS for step in steps)
+        has_assignment = any(step.kind in ASSIGNMENTS for step in steps)  # Each must assign a new value.
         if self.happens("loop", 0.2) and not has_assignment:
             steps = [Step("loop", ("for _ in range(3):",), tuple(steps))]
         if is_queued:
@@ -113,6 +129,9 @@ class Generator:
         return tuple(steps)
 
     def program_call(self, module: Module) -> Steps:
+        if module.read and self.happens("assigned-setting", 0.1):
+            value = module.read.container.filled.format(next(self.numbers))
+            return (Step("call", (f"{module.name}.{module.read.path} = {value}",)),)
         if not module.calls:
             return ()
         call = self.random.choice(module.calls).format(next(self.numbers))
@@ -132,12 +151,29 @@ class Generator:
             self.program.definitions[defined] = route.definition.format(**names)
         return task
 
+    def appending(self, module: Module) -> str | None:
+        """Return a task of another module that changes this module's data in place, if that can be done."""
+        assert module.written
+        additions = [addition for addition in module.written.container.additions if not rebinds(addition)]
+        if not additions:
+            return None
+        other = f"{module.name}_plugin"
+        first_name = module.written.path.partition(".")[0]
+        head, path = f"import {module.name}", f"{module.name}.{module.written.path}"
+        if first_name != module.written.name and self.random.random() < 0.5:
+            head, path = f"{head}\nfrom {module.name} import {first_name}", module.written.path
+        body = [self.random.choice(additions).format(path), f"return {module.name}.peek(x)"]
+        self.program.sources.setdefault(other, f"{head}\nimport bisect, heapq\n\n{block('def work(x):', body)}")
+        return f"{other}.work"
+
     def task(self, module: Module, is_queued: bool) -> Step:
         """Draw a submit or a map. A task that only reads written data comes after one that writes it."""
         only_reads = module.sort == "written" and module.name in self.has_writer and self.happens("peek", 0.2)
         self.has_writer.add(module.name)
         role, function = ("reader", "peek") if only_reads else ("writer", "work")
         task, pool, number = self.routed(module, function), self.pools[module.name], next(self.numbers)
+        if role == "writer" and module.sort == "written" and self.happens("other-appends", 0.05):
+            task = self.appending(module) or task
         if self.happens("map", 0.3):
             first, *others = task.split(", ")
             columns = [f"[{other}] * 3" for other in others] + [f"range({number}, {number + 3})"]
