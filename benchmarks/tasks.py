@@ -2,18 +2,21 @@
 
 Both have two worker processes that are warmed up, and one thread submits. zcluster is an `Executor` with its private
 cluster of one node. The pool's `map` gets its best `chunksize`, and the peer of the joblib backend is joblib's own.
+The pool's workers do not see a list of a module grow, so its tasks get that list as an argument.
 """
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import statistics
 import time
-from concurrent.futures import Executor, ProcessPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Executor, ProcessPoolExecutor, wait
 
 import zcluster
 from benchmarks.loads import MB, WORKERS, seconds_of
-from benchmarks.scorecard import OWN, Experiment, Figures, beside, measure_one
+from benchmarks.scorecard import OWN, Experiment, Figures, Target, beside, measure_one
 from zcluster.bench.workload import noop
 
 POOL = "ProcessPoolExecutor"
@@ -27,6 +30,10 @@ DELAYED = "2,000 small `dask.delayed` calls with `scheduler=pool`, ms"
 JOBLIB = "a repeated joblib `Parallel` block, compared with loky, ms"
 ARRAY_THERE = "an array of 40 MB as argument, ms"
 ARRAY_BACK = "an array of 40 MB as argument and result, ms"
+WITHOUT_TABLE = "a task of a module, submitted and gathered, µs"
+WITH_TABLE = "the same, reading the module's constant table of 30,000 words, µs"
+GROWING = "round trip of a task that reads a module's list, which grows to 1,000 numbers, µs"
+SMALL_MAPS = "many small maps: 10 integrals with SciPy's `quad_vec(workers=pool.map)`, ms"
 
 table: dict[int, str] = {}
 """A global that tasks read: it travels once, and is checked for changes at every submit."""
@@ -120,12 +127,77 @@ def libraries(system: str, scale: float) -> Figures:
     return {DELAYED: dask_s * 1000, JOBLIB: (time.perf_counter() - began) * 1000}
 
 
+def burst_us(pool: Executor, function: Callable[[str], int], count: int) -> float:
+    """Return the time for each of `count` tasks that are submitted at once, after a warm-up."""
+    words = [f"word {number}" for number in range(count)]
+    wait([pool.submit(function, word) for word in words[:200]])
+    began = time.perf_counter()
+    futures = [pool.submit(function, word) for word in words]
+    results = [future.result() for future in futures]
+    seconds = time.perf_counter() - began
+    assert results == list(map(function, words))
+    return seconds / count * 1e6
+
+
+def constant_data(system: str, scale: float) -> Figures:
+    from benchmarks import constant_table  # Imported here, so that the other experiments do not have its table.
+
+    count = int(10_000 * scale)
+    with warm_pool(system) as pool:
+        return {
+            WITHOUT_TABLE: burst_us(pool, constant_table.length_of, count),
+            WITH_TABLE: burst_us(pool, constant_table.rank_of, count),
+        }
+
+
+def growing_data(system: str, scale: float) -> Figures:
+    """The program adds a number before each task, and the task must see it."""
+    from benchmarks import growing_list
+
+    trips = []
+    with warm_pool(system) as pool:
+        for price in range(int(1_000 * scale)):
+            growing_list.prices.append(price)
+            began = time.perf_counter()
+            if system == OWN:
+                seen = pool.submit(growing_list.last_price).result()
+            else:
+                seen = pool.submit(growing_list.last_of, growing_list.prices).result()
+            trips.append(time.perf_counter() - began)
+            assert seen == price, "the task saw an outdated list"
+    return {GROWING: statistics.median(trips) * 1e6}
+
+
+def pole(x: float) -> float:
+    """The integral from 0 to 1 is 2. The pole at 0 makes `quad_vec` halve one interval at a time."""
+    return 1 / math.sqrt(x)
+
+
+def small_maps(system: str, scale: float) -> Figures:
+    """The first integration makes the workers import SciPy, and does not count."""
+    from scipy.integrate import quad_vec
+
+    def integrate(pool: Executor) -> None:
+        for _ in range(int(10 * scale)):
+            integral, _ = quad_vec(pole, 0, 1, epsrel=1e-12, workers=pool.map)
+            assert math.isclose(integral, 2)
+
+    with warm_pool(system) as pool:
+        times = [seconds_of(lambda: integrate(pool)) for _ in range(6)]
+    return {SMALL_MAPS: statistics.median(times[1:]) * 1000}
+
+
 SYSTEMS = (OWN, POOL)
 EXPERIMENTS = {
     "submits": Experiment(
         submits, SYSTEMS, rounds=5, targets=[beside(SUBMITS, POOL, 9, main=True), beside(ROUND_TRIP, POOL, 0.6)]
     ),
     "map": Experiment(maps, SYSTEMS, targets=[beside(MAP, POOL, 1.2)]),
+    "constant_data": Experiment(
+        constant_data, SYSTEMS, targets=[Target(WITH_TABLE, (WITH_TABLE, OWN), (WITHOUT_TABLE, OWN), 3)]
+    ),
+    "growing_data": Experiment(growing_data, SYSTEMS),
+    "small_maps": Experiment(small_maps, SYSTEMS),
     "arrays": Experiment(
         arrays, SYSTEMS, rounds=1, targets=[beside(ARRAY_THERE, POOL, 0.3), beside(ARRAY_BACK, POOL, 0.4)]
     ),
