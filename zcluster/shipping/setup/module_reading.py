@@ -42,7 +42,7 @@ from zcluster.shipping.setup.module_state import (
 )
 from zcluster.shipping.setup.module_values import SLOT_BYTES_MAX, Entry, ValueReader, is_data, serials
 from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
-from zcluster.shipping.setup.ownership.holding import Holding
+from zcluster.shipping.setup.ownership.holding import Holding, Start
 from zcluster.shipping.setup.ownership.rules import Rules
 
 _OF_INTERPRETER: Final = frozenset(
@@ -308,7 +308,7 @@ class ModuleDescription:
             entry = known if is_current else None
         if entry is None:
             if holding and not holding.has_start(path) and self._has_changed(path, value):
-                holding.note_change(path, dict(known.slots) if known else self._earlier_slots(path))
+                holding.note_change(path, self._start_of(path))
             entry = self._new_entry(path, value, known.serial if known and known.value is value else next(serials))
             if holding:
                 holding.review(entry)
@@ -325,8 +325,10 @@ class ModuleDescription:
         earlier = self._earlier_values.get(path[:-1])
         return earlier is not None and earlier.get(str(path[-1]), ABSENT) is not value
 
-    def _earlier_slots(self, path: SlotPath) -> dict[SlotPath, Slot]:
-        return {path: self._earlier_simple[path]} if path in self._earlier_simple else {}
+    def _start_of(self, path: SlotPath) -> Start:
+        if known := self._known.get(path):
+            return Start(dict(known.slots), known.serial)
+        return Start({path: self._earlier_simple[path]} if path in self._earlier_simple else {})
 
     def _new_entry(self, path: SlotPath, value: Any, serial: int) -> Entry:
         entry = Entry(path, value, serial)

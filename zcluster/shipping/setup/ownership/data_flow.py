@@ -11,6 +11,7 @@ The search errs towards finding nothing. `places` has its values, and `rules` sa
 
 from __future__ import annotations
 
+import array
 import ast
 import builtins
 import collections
@@ -73,7 +74,7 @@ _COPIERS: Final = (*places.COLLECTIONS, *places.COUNTERS, collections.OrderedDic
 
 
 class Origin(NamedTuple):
-    """The function in which a write stands. `name` is its qualified name without `<locals>`, and empty for a top level."""
+    """The function in which a write stands, by its qualified name without `<locals>`. A top level has no name."""
 
     module: str
     name: str
@@ -84,7 +85,8 @@ class Write(NamedTuple):
 
     Attributes:
         target: the `id` of the object that is changed in place; 0 if the last step of `trail` is assigned.
-        beside: for FIRST_USE, all that is written under the same condition; empty if it uses an argument.
+        beside: for FIRST_USE, all that is written under the same condition; empty if that uses an argument which
+            the caller leaves out, so that another caller may make something else.
     """
 
     use: Use
@@ -250,6 +252,7 @@ class _Scope:
         self._origin = Origin(str(routine.namespace.get("__name__")), name)
         self._locals: dict[str, Values] = {name: [] for name in (*code.co_varnames, *code.co_cellvars)}
         self._globals: set[str] = set()
+        self._omitted: set[str] = set()  # the optional parameters that the caller leaves out
         self._results: Values = []
         self._read: set[Trail] = set()
         self._flags: set[Trail] = set()  # the places that get True or False
@@ -279,6 +282,8 @@ class _Scope:
     def _function_body(self, node: _Function, arguments: Arguments) -> None:
         names = [one.arg for one in (*node.args.posonlyargs, *node.args.args)]
         given = dict(zip(names, arguments.positional, strict=False)) | dict(arguments.keywords)
+        optional = [*names[len(names) - len(node.args.defaults) :], *(one.arg for one in node.args.kwonlyargs)]
+        self._omitted.update(name for name in optional if name not in given)
         for name in (*names, *(one.arg for one in node.args.kwonlyargs)):
             default = [self._routine.defaults[name]] if name in self._routine.defaults else []
             self._locals[name] = given.get(name, default) or [Value(Kind.ARGUMENT)]
@@ -335,9 +340,7 @@ class _Scope:
         else:
             return
         beside = tuple(dict.fromkeys(write.trail[-1] for write in writes if write.trail and write.use is not Use.LEND))
-        code = self._routine.code
-        parameters = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - {"self", "cls"}
-        if any(isinstance(node, ast.Name) and node.id in parameters for one in body for node in ast.walk(one)):
+        if any(isinstance(node, ast.Name) and node.id in self._omitted for one in body for node in ast.walk(one)):
             beside = ()
         for position, write in enumerate(writes, start):
             if write.use not in (Use.LEND, Use.ACT, Use.NEW_PROCESS):
@@ -528,7 +531,7 @@ class _Scope:
             elif value.kind is Kind.OBJECT and _is_mutable(value.thing) and (value.trail or value.thing is not ABSENT):
                 target = 0 if value.thing is ABSENT else id(value.thing)
                 self.writes.append(Write(use, value.trail, target, self._origin))
-                if issubclass(type(value.thing), list | collections.deque):
+                if issubclass(type(value.thing), list | collections.deque | array.array):
                     self._sequences.add(target)
 
     # -- expressions --------------------------------------------------------------------------------------------------
@@ -865,24 +868,32 @@ def parse_cell(text: str) -> list[ast.stmt]:
         return []
 
 
-def names_of_data(body: list[ast.stmt]) -> set[str]:
+def names_of_data(body: list[ast.stmt]) -> dict[str, set[script.DottedName]]:
     """Return the attributes and imported names that some statements use other than by calling them.
 
+    Each comes with the dotted names of its owners, of which an empty one stands for any object.
     Strings count where they name an attribute: `patch("m.name")`, `getattr(m, "name")`, `vars(m)["name"]`.
     """
     nodes = [node for statement in body for node in ast.walk(statement)]
     called = {node.func for node in nodes if isinstance(node, ast.Call)}
     has_star = any(isinstance(node, ast.alias) and node.name == "*" for node in nodes)
-    names: set[str | None] = set()
+    variables = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    variables.update(node.arg for node in nodes if isinstance(node, ast.arg))
+    owners: dict[str, set[script.DottedName]] = collections.defaultdict(set)
     for node in nodes:
+        texts: list[str | None] = []
         match node:
-            case ast.Attribute(_, name) | ast.alias(name) if node not in called:
-                names.add(name)
+            case ast.Attribute(owner, name) if node not in called:
+                path = script.path_of(owner)
+                owners[name].add(() if variables.intersection(path[:1]) else path)
+            case ast.ImportFrom(_, aliases):
+                texts = [alias.name for alias in aliases]
             case ast.Name(name) if has_star and node not in called:
-                names.add(name)
+                texts = [name]
             case ast.Subscript(ast.Call(ast.Name("vars")) | ast.Attribute(_, "__dict__"), key):
-                names.add(_text_of(key))
+                texts = [_text_of(key)]
             case ast.Call(function, arguments, keywords) if not _NAMERS.isdisjoint(script.path_of(function)):
-                names.update(str(_text_of(argument)).rpartition(".")[2] for argument in arguments)
-                names.update(keyword.arg for keyword in keywords)
-    return {name for name in names if name is not None}
+                texts = [*map(_text_of, arguments), *(keyword.arg for keyword in keywords)]
+        for text in filter(None, texts):
+            owners[text.rpartition(".")[2]].add(())
+    return dict(owners)

@@ -10,27 +10,35 @@ from __future__ import annotations
 
 import functools
 import types
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
 from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, own_attributes
+from zcluster.shipping.pickling.value_types import ABSENT, own_attributes
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
 from zcluster.shipping.setup.module_values import Entry
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside, parts
 from zcluster.shipping.setup.ownership.parts import OWN_PARTS, OwnParts, Part
-from zcluster.shipping.setup.ownership.places import COLLECTIONS, Step
+from zcluster.shipping.setup.ownership.places import COLLECTION_MODULES, COLLECTIONS, Step
 from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
 from zcluster.shipping.setup.ownership.tables import OccasionalCheck
 from zcluster.text.notices import notify
 
 Slots = dict[SlotPath, Slot]
 _NONE: Final = plain_pickle(None)
+_reported_titles: Final[set[str]] = set()  # a pool with an initializer has a `Holding` of its own
+
+
+class Start(NamedTuple):
+    """An attribute before the program first changed it. `serial` is that of its entry, or 0 if it had none."""
+
+    slots: Slots
+    serial: int = 0
 
 
 class Holding:
@@ -47,7 +55,7 @@ class Holding:
         self.own = own
         self._variables = variables
         self._rules = rules
-        self._starts: dict[SlotPath, Slots] = {}  # of the entries that have changed
+        self._starts: dict[SlotPath, Start] = {}  # of the entries that have changed
         self._verdicts: dict[SlotPath, dict[SlotPath, Verdict]] = {}  # for each entry and its subjects
         self._divided: set[SlotPath] = set()  # the entries of which runners keep parts
         self._changed: set[SlotPath] = set()  # unlike the starts, these outlast the pools
@@ -80,9 +88,8 @@ class Holding:
     def has_start(self, path: SlotPath) -> bool:
         return self.is_starting or path in self._starts
 
-    def note_change(self, path: SlotPath, slots: Slots) -> None:
-        """Keep the slots that an attribute had before its first change."""
-        self._starts[path] = slots
+    def note_change(self, path: SlotPath, start: Start) -> None:
+        self._starts[path] = start
 
     def held_entry(self, path: SlotPath, value: Any) -> Entry | None:
         """Return the entry of an attribute that still belongs to each process."""
@@ -133,7 +140,7 @@ class Holding:
 
     def _review_function(self, entry: Entry) -> None:
         """Hold the cells, attributes and defaults of a function in which tasks keep data."""
-        start = self._starts[entry.path]
+        start = self._starts[entry.path].slots
         for path, slot in list(entry.slots.items()):
             is_data = path != entry.path and path[-1] != "__code__" and slot.action <= Action.REBIND
             if is_data and start.setdefault(path, slot).data != slot.data:
@@ -145,31 +152,34 @@ class Holding:
     def _review_data(self, entry: Entry) -> list[Part]:
         """Hold an attribute, or parts of it. Return the parts whose further changes need no attention."""
         path = entry.path
-        start = self._starts[path]
+        start, serial = self._starts[path]
         present, first = _content(entry.slots, path), _content(start, path)
         assert present is not None
-        if first is not None and first.data == present.data and path not in self._divided:
+        is_equal = first is not None and first.data == present.data
+        is_rebound = entry.serial != serial
+        if is_equal and not is_rebound and path not in self._divided:
             return []
         self._changed.add(path)
-        is_rebound = first is None or type(entry.value) in PLAIN or not present.is_same_object(first)
         if is_rebound and not own_modules.assigns(path):
             self._foreign.add(path)
             return []
         verdict = self._judge(entry, path)
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
-        if verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
+        if is_equal and () in verdict.own:
+            entry.slots = dict(start)  # the program has emptied it by assignment, which is no change worth a notice
+        elif verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
             self._hold(entry, any(verdict.own.values()))
         elif () in verdict.own and first is not None and not is_vacant and first.action is not Action.TOO_BIG:
             self._hold(entry, verdict.own[()])
         elif () in verdict.own or (verdict.own and (is_rebound or first is None or first.action > Action.REBIND)):
-            self._starts[path] = dict(entry.slots)  # tasks have had no such object yet
+            self._starts[path] = Start(dict(entry.slots), entry.serial)  # tasks have had no such object yet
         elif verdict != FOLLOWS:
             return self._hold_parts(entry, verdict)
         return []
 
     def _hold(self, entry: Entry, deserves_notice: bool) -> None:
-        entry.slots = dict(self._starts[entry.path])
+        entry.slots = dict(self._starts[entry.path].slots)
         self.held[entry.path] = entry
         self._stop_comparing(entry)
         self._report(entry.path, (), deserves_notice)
@@ -181,7 +191,7 @@ class Holding:
     def _hold_parts(self, entry: Entry, verdict: Verdict) -> list[Part]:
         path = entry.path
         inner = _content_path(entry.slots, path)
-        first = self._starts[path].get(inner) if verdict.own else None
+        first = self._starts[path].slots.get(inner) if verdict.own else None
         own = list(verdict.own) if first is not None else []
         described = OwnParts(own, first.data if first else b"", _watched(entry.value, verdict))
         entry.slots[OWN_PARTS, *inner] = Slot(Action.KEEP, described.dump(), False)
@@ -194,11 +204,15 @@ class Holding:
 
     # -- notices ------------------------------------------------------------------------------------------------------
     def _report(self, path: SlotPath, part: Part, is_due: bool) -> None:
-        if is_due and (path, part) not in self._reported:
-            self._reported.add((path, part))
+        if not is_due:
+            return
+        self._reported.add((path, part))
+        title = self._title(path, part)
+        if title not in _reported_titles:
+            _reported_titles.add(title)
             notify(
-                f"tasks write {self._title(path, part)}, so each process keeps its own, and the program's changes do "
-                f"not reach them. If they should, {self._remedy(path)}"
+                f"tasks write {title}, so each process keeps its own, and the program's changes do not reach them. "
+                f"If they should, {self._remedy(path)}"
             )
 
     def _title(self, path: SlotPath, part: Part) -> str:
@@ -291,6 +305,4 @@ def _long_tables(value: Any) -> dict[Part, Any]:
 
 def _is_long(value: Any) -> bool:
     kind = type(value)
-    return (
-        issubclass(kind, COLLECTIONS) and kind.__module__ in ("builtins", "collections") and len(value) > LONG_ENTRIES
-    )
+    return issubclass(kind, COLLECTIONS) and kind.__module__ in COLLECTION_MODULES and len(value) > LONG_ENTRIES

@@ -1,6 +1,6 @@
 """The names of data that the script, a notebook's cells and tests use. Such data always follows the program.
 
-Names are compared without their modules, which errs towards following.
+Where the owner of an attribute is not known, the name alone counts, which errs towards following.
 """
 
 from __future__ import annotations
@@ -9,23 +9,40 @@ import re
 import sys
 import types
 import weakref
+from collections.abc import Callable
 from typing import Any, Final
 
 from zcluster.shipping import script
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.pickling.bytecode import names_in
+from zcluster.shipping.pickling.value_types import ABSENT
+from zcluster.shipping.script import DottedName
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.own_modules import OwnModule
+from zcluster.shipping.setup.ownership import places
 from zcluster.shipping.setup.ownership.data_flow import names_of_data
+from zcluster.shipping.setup.ownership.places import Kind, Value
 
-_names: Final[weakref.WeakKeyDictionary[script.Script | OwnModule, set[str]]] = weakref.WeakKeyDictionary()
+_names: Final[weakref.WeakKeyDictionary[OwnModule, set[str]]] = weakref.WeakKeyDictionary()
+_owners: Final[weakref.WeakKeyDictionary[script.Script, dict[str, set[DottedName]]]] = weakref.WeakKeyDictionary()
 
 
-def is_named_by_script(name: str) -> bool:
+def is_named_by_script(name: str, is_same: Callable[[Value], bool]) -> bool:
+    """Return whether the script uses an attribute of this name. `is_same` decides if it is known which one that is."""
     source = script.current()
-    if source not in _names:
-        _names[source] = names_of_data(source.body)
-    return name in _names[source]
+    if source not in _owners:
+        _owners[source] = names_of_data(source.body)
+    for path in _owners[source].get(name, ()):
+        value = places.variable(vars(sys.modules["__main__"]), path[0]) if path else Value(Kind.OBJECT)
+        for step in path[1:]:
+            value = places.attribute(value, step) if _is_known(value) else value
+        if not _is_known(value) or is_same(places.attribute(value, name)):
+            return True
+    return False
+
+
+def _is_known(value: Value) -> bool:
+    return value.kind is Kind.OBJECT and value.thing is not ABSENT and value.thing is not None
 
 
 def is_named_without_script(name: str) -> bool:

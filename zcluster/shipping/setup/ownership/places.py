@@ -8,6 +8,7 @@ Nothing here runs code of the program: no property, no `__getattr__` and no `__i
 
 from __future__ import annotations
 
+import array
 import collections
 import enum
 import functools
@@ -24,7 +25,8 @@ ALTERNATIVES_MAX: Final = 64
 """An expression stands for at most so many values."""
 ELEMENTS_READ_MAX: Final = 200
 STEPS_MAX: Final = 8
-COLLECTIONS: Final = (dict, list, set, collections.deque, bytearray, tuple, frozenset)
+COLLECTIONS: Final = (dict, list, set, collections.deque, bytearray, array.array, tuple, frozenset)
+COLLECTION_MODULES: Final = ("builtins", "collections", "array")
 COUNTERS: Final = (collections.Counter, collections.defaultdict)
 """Dictionaries whose keys are data, not the names of fields."""
 CONSTRUCTORS: Final = ("__new__", "__init__", "__post_init__")
@@ -166,7 +168,7 @@ def attribute(owner: Value, name: str, after: type | None = None) -> Value:
             return Value(Kind.PROPERTY, member.fget, inner=(owner,))
         if kind is functools.cached_property:
             return Value(Kind.CACHED, member.func, trail, (owner,))
-        if issubclass(cls, COLLECTIONS) and base.__module__ in ("builtins", "collections") and callable(member):
+        if issubclass(cls, COLLECTIONS) and base.__module__ in COLLECTION_MODULES and callable(member):
             return Value(Kind.METHOD, name, inner=(owner,))
         if kind is types.FunctionType or "__wrapped__" in own_attributes(member):
             return Value(Kind.METHOD, member, inner=(owner,))

@@ -59,10 +59,16 @@ class Subject(NamedTuple):
                 return tuple(names)
         return () if target == address else None
 
+    def is_at(self, value: Value) -> bool:
+        """Return whether an expression stands for the value or for something in it."""
+        return self.part_at(value.trail, id(value.thing)) is not None
+
+    def is_named(self, name: str) -> bool:
+        return outside.is_named_by_script(name, self.is_at) or outside.is_named_without_script(name)
+
     def is_reached_by(self, value: Value) -> bool:
         is_object = value.kind is Kind.OBJECT and type(value.thing) not in PLAIN
-        is_inside = is_object and self.part_at(value.trail, id(value.thing)) is not None
-        return is_inside or any(map(self.is_reached_by, value.inner))
+        return (is_object and self.is_at(value)) or any(map(self.is_reached_by, value.inner))
 
 
 class Verdict(NamedTuple):
@@ -111,7 +117,7 @@ class Rules:
 
     def judge(self, subject: Subject) -> Verdict:
         """Return the verdict. A part that belongs to each process stays so, unless it is named later."""
-        if outside.is_named_by_script(subject.name):
+        if outside.is_named_by_script(subject.name, subject.is_at):
             return FOLLOWS
         finding = self._findings.setdefault((subject.own, subject.path), _Finding(type(subject.value)))
         if finding.kind is not type(subject.value) and () not in finding.verdict.own:
@@ -141,10 +147,10 @@ class Rules:
         is_scripts_object = type(subject.value) not in PLAIN and self._variables.name_of(subject.value) is not None
         if is_scripts_object or outside.is_test(subject.own) or _is_typed_in(subject):
             return FOLLOWS
-        if any(map(_is_named, _names_of(subject))):
+        if any(map(subject.is_named, _names_of(subject))):
             return FOLLOWS
-        own = {part: notice for part, notice in verdict.own.items() if not any(map(_is_named, filter(None, part)))}
-        return verdict._replace(own=own)
+        named = {name for part in verdict.own for name in part if name and subject.is_named(name)}
+        return verdict._replace(own={part: notice for part, notice in verdict.own.items() if named.isdisjoint(part)})
 
     def constant_parts(self, subject: Subject, candidates: Iterable[Part]) -> list[Part]:
         """Return those of the parts that no code is seen to change, and that no cell or test names."""
@@ -242,7 +248,12 @@ class _Trial:
         names = {step.name for step in beside if step.name}
         writes = writes_of_program(names | _names_of(self._subject), self._subject.is_reached_by)
         others = [write for write in writes if self._is_by_other(write)]
-        return not any(map(_is_named, names)) and all(beside.isdisjoint(write.trail) for write in others)
+        for name in names:
+            if outside.is_named_by_script(name, lambda value: not beside.isdisjoint(value.trail)):
+                return False
+            if outside.is_named_without_script(name):
+                return False
+        return all(beside.isdisjoint(write.trail) for write in others)
 
     def _is_made_with_tally(self, part: Part) -> bool:
         """Return whether a flag stands for work that makes data of each process, so that each must do that work."""
@@ -311,10 +322,6 @@ def _names_of(subject: Subject) -> set[str]:
         for own in outside.modules():
             names.update(name for name, value in vars(own.module).copy().items() if value is subject.value)
     return names
-
-
-def _is_named(name: str) -> bool:
-    return outside.is_named_by_script(name) or outside.is_named_without_script(name)
 
 
 def _is_typed_in(subject: Subject) -> bool:
