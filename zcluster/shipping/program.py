@@ -120,16 +120,25 @@ class _CachedCall(msgspec.Struct, frozen=True):
     big: list[Snapshot]  # the big data that it reads
 
 
+class _CachedArguments(msgspec.Struct, frozen=True):
+    """Arguments that name the same classes need no wider context, provided that nothing has changed."""
+
+    detector: ChangeDetector
+    code: frozenset[object]  # see `Compared`
+
+
 class Compared:
     """The code in a map's arguments so far. Its later chunks then see the modules as the first one did.
 
-    Args:
+    Attributes:
         with_settings: `detector` also compares the settings that this code may use.
+        names: the functions and classes that the pickle of the first chunk names.
     """
 
-    def __init__(self, with_settings: bool = False) -> None:
-        self.with_settings = with_settings
-        self.code: set[object] = set()
+    def __init__(self) -> None:
+        self.with_settings = False
+        self.names: list[bytes] = []
+        self.code: frozenset[object] = frozenset()
         self.context: ResolvedContext | None = None
         self.detector: ChangeDetector | None = None
 
@@ -202,7 +211,7 @@ class Program:
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._cached: dict[int, _CachedCall] = {}
-        self._cached_arguments: dict[object, ChangeDetector] = {}  # by the call and the names in their pickle
+        self._cached_arguments: dict[object, _CachedArguments] = {}  # by the call and the names in their pickle
         self._selector = Selector(self._variables, self._setup, on_replaced=self._cached.clear)
         self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
@@ -325,8 +334,8 @@ class Program:
         finally:
             current.futures = outer
         if futures or data.find(_NAMED) >= 0 or data.find(payload.BY_NAME) >= 0:
-            if references is None and compared is None and not futures:
-                prepared = self._widen_quickly(prepared, data)
+            if references is None and not futures:
+                prepared = self._widen_quickly(prepared, data, compared or Compared())
             else:
                 prepared = self._widen(
                     prepared, data, references or References(), bool(futures), compared or Compared()
@@ -651,17 +660,23 @@ class Program:
         return context
 
     # -- arguments that refer to the program ---------------------------------------------------------------------------
-    def _widen_quickly(self, prepared: PreparedCall, data: bytes) -> PreparedCall:
+    def _widen_quickly(self, prepared: PreparedCall, data: bytes, compared: Compared) -> PreparedCall:
         """Do `_widen` for a standard pickle, unless earlier arguments of the same classes reach nothing new."""
-        names = _NAME.findall(data) if len(data) <= payload.SHORT_MAX else []
+        names = _NAME.findall(data) if len(data) <= LIGHT_BYTES_MAX else []
         if not names or len(names) != data.count(_NAMED):
-            return self._widen(prepared, data, References(), False, Compared())
+            return self._widen(prepared, data, References(), False, compared)
+        if compared.context is not None:  # a later chunk of a map
+            if names == compared.names:
+                return PreparedCall(prepared.function, compared.context)
+            return self._widen(prepared, data, References(), False, compared)
+        compared.names = names
         key = (prepared.function.key, prepared.context.wire.key, *names)
-        detector = self._cached_arguments.get(key)
-        if detector is not None and detector.all_unchanged() and self._cached_arguments.get(key) is detector:
+        cached = self._cached_arguments.get(key)
+        if cached is not None and cached.detector.all_unchanged() and self._cached_arguments.get(key) is cached:
+            compared.context, compared.code = prepared.context, cached.code
             return prepared
         with _lock:
-            compared = Compared(with_settings=not self._compares_settings(prepared))
+            compared.with_settings = not self._compares_settings(prepared)
             widened = self._widen(prepared, data, References(), False, compared)
             if widened.context is prepared.context:
                 detector = ChangeDetector()
@@ -671,7 +686,7 @@ class Program:
                     detector.add_part(Probe.unchanged, self._setup.probe, True)
                 if len(self._cached_arguments) >= TARGETS_MAX:
                     self._cached_arguments.clear()
-                self._cached_arguments[key] = detector
+                self._cached_arguments[key] = _CachedArguments(detector, compared.code)
         return widened
 
     def _compares_settings(self, prepared: PreparedCall) -> bool:

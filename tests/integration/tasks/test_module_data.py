@@ -9,6 +9,7 @@ import textwrap
 import pytest
 
 from tests.integration.tasks.module_patterns import OF_BOTH, OF_EACH_PROCESS, OF_THE_PROGRAM
+from tests.integration.tasks.scripts import HEAD as SCRIPT_HEAD
 from tests.integration.tasks.scripts import script
 
 STEPS = 5
@@ -76,3 +77,258 @@ def test_other_data_follows_the_program(outcomes, name):
 def test_each_field_has_its_own_owner(outcomes, name):
     assert outcomes[name]["seen"] == [(n + 1, n) for n in range(STEPS)]
     assert reported(outcomes[name]) == sorted(OF_BOTH[name].notices)
+
+
+# -- the programs of release 0.6.0 that lose, and their remedies ---------------------------------------------------------
+LOSING = {
+    "inbox": """
+        _data = []
+        def step(n): _data.append(n)
+        def task(n): return _data.pop() if _data else None
+    """,
+    "stack": """
+        _data = [0]
+        def step(n): _data.append(n)
+        def task(n):
+            _data.append("task")
+            try: return _data[-2]
+            finally: _data.pop()
+    """,
+    "append_that_never_runs": """
+        _data = [0]
+        def step(n): _data.append(n)
+        def task(n):
+            if n < 0: step(n)
+            return _data[-1]
+    """,
+    "class_attribute": """
+        class Queue: _data = []
+        def step(n): Queue._data.append(n)
+        def task(n): return Queue._data.pop() if Queue._data else None
+    """,
+    "field": """
+        class Queue:
+            def __init__(self): self.rows = []
+        _data = Queue()
+        def step(n): _data.rows.append(n)
+        def task(n): return _data.rows.pop() if _data.rows else None
+    """,
+    "table_changed_out_of_sight": """
+        _data = dict.fromkeys(range(30_000), 0)
+        def step(n): globals()["_da" + "ta"[: n + 2]][7] = n
+        def task(n): return _data[7]
+    """,
+}
+STEPPING = """
+    def main():
+        runner.program.open_pool(runner)
+        queued = [runner.submit(shop.task, 0)]
+        for n in range(1, 4):
+            shop.step(n)
+            queued.append(runner.submit(shop.task, n))
+        runner.program.close_pool(runner)
+        print(([runner.call(*call) for call in queued][1:], notices()))
+    main()
+"""
+
+
+@pytest.mark.parametrize("name", LOSING)
+def test_a_losing_program_gets_one_notice_whose_remedy_works(tmp_path, name):
+    rare_checks = "from zcluster.shipping.setup.ownership import tables; tables.TIME_SHARE_MAX = 1e-9"
+    text = f"    {rare_checks}\n    import shop\n    REMEDY\n{STEPPING}"
+    seen, (notice,) = ast.literal_eval(check(tmp_path, text.replace("REMEDY", ""), shop=LOSING[name]))
+    assert seen != [1, 2, 3]
+    remedy = re.search(r"add `(.*)` to your script", notice)[1]
+    assert ast.literal_eval(check(tmp_path, text.replace("REMEDY", remedy))) == ([1, 2, 3], [])
+
+
+# -- what is named follows the program -------------------------------------------------------------------------------------
+COUNTING = """
+    _calls = 0
+    _lines = []
+    def note(line):
+        global _calls
+        _calls += 1
+        _lines.append(line)
+    def task():
+        note("task")
+        return _calls, len(_lines)
+"""
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "shop._calls = 10",
+        "mock.patch('shop._calls', 10).start()",
+        "mock.patch.object(shop, '_calls', 10).start()",
+        "vars(shop)['_calls'] = 10",
+        "admin.set_calls(10)",
+    ],
+)
+def test_an_assignment_from_outside_the_module_reaches_the_tasks(tmp_path, change):
+    admin = "import shop\ndef set_calls(calls): shop._calls = calls" if "admin" in change else ""
+    text = f"""
+        import admin, shop
+        def main():
+            run(shop.task); shop.note("program")
+            {change}
+            assert run(shop.task) == (11, 2)
+            assert ["shop._lines" in notice for notice in notices()] == [True]
+        main()
+    """
+    check(tmp_path, text, shop=COUNTING, admin=admin)
+
+
+def test_a_name_counts_only_for_the_module_that_the_script_uses_it_on(tmp_path):
+    text = """
+        import other, shop
+        run(shop.task); shop.note("program"); print(other._lines, other._calls)
+        assert run(shop.task) == (2, 2)
+    """
+    check(tmp_path, text, shop=COUNTING, other=COUNTING)
+
+
+@pytest.mark.parametrize("module", ["checks", "test_shop"])
+def test_data_that_a_test_names_follows_it(tmp_path, module):
+    tests = """
+        import unittest, shop
+        from tests.integration.tasks.runners import Runner
+        class Counting(unittest.TestCase):
+            def test_lines(self):
+                with Runner() as runner:
+                    runner.run(shop.task)
+                    shop._lines[:] = ["a", "b", "c"]
+                    self.assertEqual(runner.run(shop.task)[1], 4)
+    """
+    command = ["-m", "unittest", module] if module == "checks" else ["-m", "pytest", "-p", "no:cacheprovider"]
+    check(tmp_path, "", *command, shop=COUNTING, **{module: tests})
+
+
+def test_data_follows_a_notebook_from_the_cell_that_names_it(tmp_path):
+    notebook = """
+        from IPython.core.interactiveshell import InteractiveShell
+        shell = InteractiveShell.instance(user_ns={"run": run})
+        for cell in (
+            "import shop\\ndef task(): return shop.task()",
+            "run(task); shop.note('program'); shop.note('program'); assert run(task) == (2, 2)",
+            "shop._lines[:] = 'abcde'; assert run(task) == (3, 6)",
+        ):
+            shell.run_cell(cell, store_history=True).raise_error()
+    """
+    check(tmp_path, f"import os; os.environ['IPYTHONDIR'] = os.getcwd()\n{textwrap.dedent(notebook)}", shop=COUNTING)
+
+
+def test_public_data_follows_a_script_whose_source_cannot_be_read(tmp_path):
+    (tmp_path / "shop.py").write_text(textwrap.dedent(COUNTING).replace("_lines", "lines"))
+    text = f"""{SCRIPT_HEAD}
+import shop
+def task(): return shop.task()
+run(task); shop.note("program"); shop.lines[:] = "abc"
+print(run(task)); runner.close()
+"""
+    assert script(tmp_path, "", "-", stdin=text) == "(2, 4)\n"
+
+
+# -- runners and pools -----------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("name", OF_BOTH)
+def test_a_late_runner_starts_from_the_value_at_the_first_submit(tmp_path, name):
+    text = """
+        import shop
+        run(shop.task, 0); shop.step(1); run(shop.task, 1); shop.step(2)
+        with Runner(runner.program) as late: assert late.run(shop.task, 2) == (1, 2)
+    """
+    check(tmp_path, text, shop=OF_BOTH[name].source)
+
+
+def test_a_change_before_the_first_writing_task_is_taken_back(tmp_path):
+    text = """
+        import shop
+        run(len, ""); shop.note("program"); run(abs, 0)
+        assert run(shop.task) == (1, 1)
+        assert len(notices()) == 2
+    """
+    check(tmp_path, text, shop=COUNTING)
+
+
+def test_only_a_pool_without_an_open_neighbour_starts_from_the_present_values(tmp_path):
+    text = """
+        import shop
+        program = runner.program
+        with Runner(program) as second, Runner(program) as third:
+            program.open_pool(runner); run(shop.task); shop.note("program")
+            program.open_pool(second)
+            assert (second.run(shop.task), run(shop.task)) == ((1, 1), (2, 2))
+            program.close_pool(runner); program.close_pool(second); shop.note("program")
+            program.open_pool(third)
+            assert third.run(shop.task) == (3, 3)
+            shop.note("program")
+            assert third.run(shop.task) == (4, 4)
+    """
+    check(tmp_path, text, shop=COUNTING)
+
+
+def test_methods_of_arguments_are_submitted_code(tmp_path):
+    module = (
+        f"{COUNTING}\n    class Item:\n        def work(self): return task()\n    def apply(item): return item.work()"
+    )
+    text = """
+        import shop
+        run(shop.apply, shop.Item()); shop.note("program"); shop.note("program")
+        assert run(shop.apply, shop.Item()) == (2, 2)
+    """
+    check(tmp_path, text, shop=module)
+
+
+# -- costs -------------------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("place", ["_history", "_state.history"])
+def test_a_growing_history_is_not_sent_again(tmp_path, place):
+    module = f"""
+        import types
+        _history, _state = [], types.SimpleNamespace(history=[], rate=1)
+        def note(n): {place}.append(str(n) * 1000)
+    """
+    text = """
+        import shop
+        for n in range(2): run(shop.note, n); shop.note(n)
+        sent = runner.sent_bytes
+        for n in range(20): run(shop.note, n); shop.note(n)
+        assert runner.sent_bytes - sent < 1000
+    """
+    check(tmp_path, text, shop=module)
+
+
+@pytest.mark.parametrize("table", ["_ROWS", "_data['rows']", "_index.rows"])
+def test_a_constant_table_is_compared_at_the_end_and_not_at_each_submit(tmp_path, table):
+    module = f"""
+        import os
+        class Row:
+            def __reduce__(self):
+                if self is {table}[0]: os.environ.pickled.append(1)
+                return Row, ()
+        class Index: pass
+        def rows(): return [Row() for _ in range(3000)]
+        _data, _index = {{}}, Index()
+        {table} = rows()
+        def task(): return len({table})
+    """
+    text = """
+        import os, shop
+        from zcluster.shipping.setup.ownership import tables
+        tables.TIME_SHARE_MAX, os.environ.pickled = 1e-9, []
+        runner.program.open_pool(runner); run(shop.task); os.environ.pickled.clear()
+        assert [run(shop.task) for _ in range(20)] == [3000] * 20
+        assert os.environ.pickled == []
+        runner.program.close_pool(runner)
+        assert (os.environ.pickled, notices()) == ([1], [])
+    """
+    check(tmp_path, text, shop=module)
+
+
+def test_no_source_is_searched_until_the_program_changes_data(tmp_path):
+    text = """
+        import shop
+        with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=AssertionError):
+            assert [run(shop.task) for _ in range(2)] == [(1, 1), (2, 2)]
+    """
+    check(tmp_path, text, shop=COUNTING)

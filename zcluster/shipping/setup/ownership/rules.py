@@ -17,7 +17,7 @@ from __future__ import annotations
 import functools
 import sys
 import types
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping.globals.variables import Variables
@@ -152,16 +152,18 @@ class Rules:
         named = {name for part in verdict.own for name in part if name and subject.is_named(name)}
         return verdict._replace(own={part: notice for part, notice in verdict.own.items() if named.isdisjoint(part)})
 
-    def constant_parts(self, subject: Subject, candidates: Iterable[Part]) -> list[Part]:
+    def constant_parts(self, subject: Subject, candidates: Collection[Part]) -> list[Part]:
         """Return those of the parts that no code is seen to change, and that no cell or test names."""
         names = _names_of(subject)
         if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
             return []
-        changed = [
-            part
-            for part, write in _writes_to(subject, writes_of_program(names, subject.is_reached_by))
-            if (write.use is not Use.LEND or write.origin.module in MAIN_MODULES) and (write.target or part)
-        ]
+        writes = _writes_to(subject, writes_of_program(names, subject.is_reached_by))
+        changed = []
+        for part, write in writes:
+            is_harmless = write.use is Use.LEND and write.origin.module not in MAIN_MODULES
+            is_replacement = not write.target and (not part or part in candidates)  # which each submit notices
+            if not is_harmless and not is_replacement and not _is_import(write):
+                changed.append(part)
         return [part for part in candidates if not any(_overlap(part, other) for other in changed)]
 
 
@@ -280,7 +282,7 @@ class _Trial:
         return _writes_to(self._subject, writes)
 
     def _is_by_other(self, write: Write) -> bool:
-        is_own_import = write.origin == (self._subject.own.spec.name, "")
+        is_own_import = _is_import(write) and write.origin.module == self._subject.own.spec.name
         return write.use is not Use.LEND and write.origin not in self._submitted.origins and not is_own_import
 
     def _other_writes(self, part: Part) -> list[Write]:
@@ -304,6 +306,10 @@ def _defines_holder(subject: Subject, part: Part, write: Write) -> bool:
     """Return whether a write of a field stands in a module that defines the class of its object, or a base of it."""
     holders = parts.find(subject.value, part[:-1]).values() if part[:-1] else [subject.value]
     return any(cls.__module__ == write.origin.module for holder in holders for cls in type(holder).__mro__)
+
+
+def _is_import(write: Write) -> bool:
+    return not write.origin.name and write.origin.module not in MAIN_MODULES
 
 
 def _writes_to(subject: Subject, writes: Iterable[Write]) -> list[tuple[Part, Write]]:
