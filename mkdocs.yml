@@ -52,6 +52,7 @@ nav: # in the order of docs/README.md
       - docs/benchmarking.md
   - Reference:
       - docs/python.md
+      - docs/task-state.md
       - docs/reference.md
       - docs/json.md
       - docs/status.md

@@ -45,7 +45,7 @@ Of `zcluster.tasks`, this package imports only `protocol`, `shared_files`, `fork
 
 Guarantees:
   * No task sees stale globals: each submit compares them with what was sent. `setup.preparation` says when the set-up
-    is compared.
+    is compared, and `setup.ownership` which data of modules is left to each process.
   * A definition never changes, so a task that starts late still sees the state at its submit.
   * What cannot be sent is reported, with a remedy: by an error at the submit, by a placeholder that raises when a task
     uses it, or by a warning.
