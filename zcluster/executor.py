@@ -82,6 +82,8 @@ class Executor(concurrent.futures.Executor):
             if max_workers is not None:
                 raise InvalidInput(f"max_workers is given twice: {name!r} and {max_workers!r}")
             name, max_workers = None, name
+        if name is None and program is None and Program.current().has_open_pools():
+            program = Program()  # so that its own runners start from the present data of the modules
         self._is_shut_down = False
         self._origin: Executor | None = None  # set by `options`: the executor that owns the workers
         if name is None:

@@ -790,12 +790,18 @@ class Program:
             self._open_pools.add(pool)
             self.read_again()
 
+    def has_open_pools(self) -> bool:
+        return bool(self._open_pools)
+
     @shielded
     def close_pool(self, pool: object) -> None:
         """Note that a pool takes no more tasks, and report a change that its submits may have missed."""
+        self._open_pools.discard(pool)
+        self._finish_comparing()
+
+    def _finish_comparing(self) -> None:
         if not _holds_lock():  # as a finalizer may
             with _lock:
-                self._open_pools.discard(pool)
                 self._setup.finish_comparing()
 
     def read_again(self) -> None:
@@ -872,10 +878,9 @@ liveness.after_fork(_after_fork)
 
 
 @close_at_exit
-def _close_pools() -> None:
+def _compare_at_exit() -> None:
     for program in list(_programs):
-        for pool in list(program._open_pools):
-            program.close_pool(pool)
+        program._finish_comparing()
 
 
 def _dump_local_result(value: Any, keep: Keep | None, lenient: bool) -> bytes:

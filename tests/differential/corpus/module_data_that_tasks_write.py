@@ -44,9 +44,9 @@ def work(number):
 """,
 )
 
-import ledger  # noqa: E402
-
 if __name__ == "__main__":
+    import ledger
+
     with Pool(1) as pool:
         for number in range(4):
             print(pool.submit(ledger.work, number).result())

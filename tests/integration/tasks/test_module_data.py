@@ -79,7 +79,7 @@ def test_each_field_has_its_own_owner(outcomes, name):
     assert reported(outcomes[name]) == sorted(OF_BOTH[name].notices)
 
 
-# -- the programs of release 0.6.0 that lose, and their remedies ---------------------------------------------------------
+# -- the programs of release 0.6.0 that lose, and their remedies -------------------------------------------------------
 LOSING = {
     "inbox": """
         _data = []
@@ -142,7 +142,7 @@ def test_a_losing_program_gets_one_notice_whose_remedy_works(tmp_path, name):
     assert ast.literal_eval(check(tmp_path, text.replace("REMEDY", remedy))) == ([1, 2, 3], [])
 
 
-# -- what is named follows the program -------------------------------------------------------------------------------------
+# -- what is named follows the program ---------------------------------------------------------------------------------
 COUNTING = """
     _calls = 0
     _lines = []
@@ -230,7 +230,7 @@ print(run(task)); runner.close()
     assert script(tmp_path, "", "-", stdin=text) == "(2, 4)\n"
 
 
-# -- runners and pools -----------------------------------------------------------------------------------------------------
+# -- runners and pools -------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("name", OF_BOTH)
 def test_a_late_runner_starts_from_the_value_at_the_first_submit(tmp_path, name):
     text = """
@@ -280,7 +280,7 @@ def test_methods_of_arguments_are_submitted_code(tmp_path):
     check(tmp_path, text, shop=module)
 
 
-# -- costs -------------------------------------------------------------------------------------------------------------------
+# -- costs -------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("place", ["_history", "_state.history"])
 def test_a_growing_history_is_not_sent_again(tmp_path, place):
     module = f"""
@@ -330,5 +330,16 @@ def test_no_source_is_searched_until_the_program_changes_data(tmp_path):
         import shop
         with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=AssertionError):
             assert [run(shop.task) for _ in range(2)] == [(1, 1), (2, 2)]
+    """
+    check(tmp_path, text, shop=COUNTING)
+
+
+def test_a_failed_search_gives_a_notice_and_the_data_follows(tmp_path):
+    text = """
+        import shop
+        with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=KeyError("odd")):
+            run(shop.task); shop.note(1); shop.note(2)
+            assert run(shop.task) == (3, 3)
+        assert ["KeyError('odd')" in notice for notice in notices()] == [True, True]
     """
     check(tmp_path, text, shop=COUNTING)

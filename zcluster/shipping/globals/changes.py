@@ -297,16 +297,12 @@ class ChangeDetector:
     def add_snapshot(self, taken: Snapshot) -> None:
         (self.big if taken.big else self.small).append(taken)
 
-    def has_snapshot_of(self, *values: Any) -> bool:
-        return any(taken.value is value for taken in (*self.small, *self.big) for value in values)
+    def snapshot_of(self, *values: Any) -> Snapshot | None:
+        """Return the snapshot of one of these values, if there is any."""
+        return next((taken for taken in (*self.small, *self.big) for value in values if taken.value is value), None)
 
-    def take_snapshot_of(self, *values: Any) -> Snapshot | None:
-        """Stop comparing the first of these values that has a snapshot, and return that."""
-        for snapshots in (self.small, self.big):
-            for position, taken in enumerate(snapshots):
-                if any(taken.value is value for value in values):
-                    return snapshots.pop(position)
-        return None
+    def remove_snapshot(self, taken: Snapshot) -> None:
+        (self.big if taken.big else self.small).remove(taken)
 
     def add(self, other: ChangeDetector) -> None:
         """Track everything that `other` tracks."""

@@ -93,7 +93,7 @@ class Write(NamedTuple):
     trail: Trail
     target: int
     origin: Origin
-    beside: tuple[Step, ...] = ()
+    beside: frozenset[Step] = frozenset()
 
 
 class Routine(NamedTuple):
@@ -339,9 +339,9 @@ class _Scope:
             use = Use.FIRST_USE
         else:
             return
-        beside = tuple(dict.fromkeys(write.trail[-1] for write in writes if write.trail and write.use is not Use.LEND))
+        beside = frozenset(write.trail[-1] for write in writes if write.trail and write.use is not Use.LEND)
         if any(isinstance(node, ast.Name) and node.id in self._omitted for one in body for node in ast.walk(one)):
-            beside = ()
+            beside = frozenset()
         for position, write in enumerate(writes, start):
             if write.use not in (Use.LEND, Use.ACT, Use.NEW_PROCESS):
                 self.writes[position] = write._replace(use=use, beside=beside)

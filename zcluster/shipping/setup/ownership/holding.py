@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import types
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
@@ -243,21 +244,24 @@ class Holding:
             tables = {part: tables[part] for part in self._rules.constant_parts(self._subject(entry.path), tables)}
         if not settled and not tables:
             return
-        is_frequent = entry.detector.has_snapshot_of(value, own_attributes(value))
-        taken = (entry.detector if is_frequent else entry.rare).take_snapshot_of(value, own_attributes(value))
+        detector = entry.detector if entry.detector.snapshot_of(value, own_attributes(value)) else entry.rare
+        taken = detector.snapshot_of(value, own_attributes(value))
         if taken is None:
             return
         if () in tables:
             self._check_occasionally(entry, (), taken)
+            detector.remove_snapshot(taken)
             return
         dump = taken.dump if isinstance(taken, PickleSnapshot) else self._variables.fingerprint
         skipped = [*settled, *tables]
-        rest = PickleSnapshot(taken.value, lambda data, keep: dump(parts.without(data, skipped), keep))
-        (entry.detector if is_frequent or not rest.big else entry.rare).add_snapshot(rest)
-        for part, table in tables.items():
+        with suppress(RuntimeError):  # another thread is changing the value, so all of it stays compared
+            rest = PickleSnapshot(taken.value, lambda data, keep: dump(parts.without(data, skipped), keep))
             fields = value if issubclass(type(value), dict) else own_attributes(value)
-            entry.detector.add_part(functools.partial(dict.get, fields), part[0], table)
-            self._check_occasionally(entry, part, self._variables.snapshot(table))
+            for part, table in tables.items():
+                entry.detector.add_part(functools.partial(dict.get, fields), part[0], table)
+                self._check_occasionally(entry, part, self._variables.snapshot(table))
+            (detector if rest.big else entry.detector).add_snapshot(rest)
+            detector.remove_snapshot(taken)
 
     def _check_occasionally(self, entry: Entry, part: Part, taken: Snapshot) -> None:
         name = ".".join(map(str, (self.own.spec.name, *entry.path)))

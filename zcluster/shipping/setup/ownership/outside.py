@@ -24,6 +24,7 @@ from zcluster.shipping.setup.ownership.data_flow import names_of_data
 from zcluster.shipping.setup.ownership.places import Kind, Value
 
 _names: Final[weakref.WeakKeyDictionary[OwnModule, set[str]]] = weakref.WeakKeyDictionary()
+_unreached: Final[dict[str, OwnModule]] = {}
 _owners: Final[weakref.WeakKeyDictionary[script.Script, dict[str, set[DottedName]]]] = weakref.WeakKeyDictionary()
 
 
@@ -90,7 +91,18 @@ def moment() -> object:
 
 
 def modules() -> list[OwnModule]:
-    return [own_modules.read(name, module) for name, module in own_modules.loaded().items()]
+    """Return the own modules. Those that no task has reached, such as tests, stay unknown to `own_modules`."""
+    loaded = own_modules.loaded()
+    sent = own_modules.current(loaded)
+    for name in _unreached.keys() - loaded.keys():
+        del _unreached[name]
+    found = []
+    for name, module in loaded.items():
+        own = sent.get(name) or own_modules.known().get(name) or _unreached.get(name)
+        if own is None or own.spec is not module.__spec__:
+            own = _unreached[name] = OwnModule(module, 0)
+        found.append(own)
+    return found
 
 
 def is_test(own: OwnModule) -> bool:

@@ -31,6 +31,7 @@ from zcluster.shipping.setup.ownership.data_flow import Search, Use, Write
 from zcluster.shipping.setup.ownership.parts import Part
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
+from zcluster.text.notices import notify
 
 _TALLIES: Final = frozenset((Use.ADD, Use.REMOVE))
 _READS: Final = frozenset((Use.LEND, Use.ACT))
@@ -110,6 +111,7 @@ class Rules:
         self.submitted = Submitted()
         self._variables = variables
         self._findings: dict[tuple[OwnModule, SlotPath], _Finding] = {}
+        self._failed: set[str] = set()
 
     def restart(self) -> None:
         self.submitted = Submitted()
@@ -123,7 +125,10 @@ class Rules:
         if finding.kind is not type(subject.value) and () not in finding.verdict.own:
             finding = self._findings[subject.own, subject.path] = _Finding(type(subject.value))
         if finding.searched != self.submitted.count:
-            self._search(subject, finding)
+            try:
+                self._search(subject, finding)
+            except Exception as error:  # no oddity of the program's objects may fail its submit
+                self._report_failure(subject, error)
         if finding.verdict != FOLLOWS and finding.moment != (moment := outside.moment()):
             finding.verdict, finding.moment = self._without_named(subject, finding.verdict), moment
         return finding.verdict
@@ -131,8 +136,8 @@ class Rules:
     def _search(self, subject: Subject, finding: _Finding) -> None:
         """Bring a finding up to date with the code that was submitted since its last search."""
         is_due = finding.searched < 0
-        writes, search = self.submitted.search_from(max(finding.searched, 0))
-        finding.searched = self.submitted.count
+        start, finding.searched = max(finding.searched, 0), self.submitted.count
+        writes, search = self.submitted.search_from(start)
         for part, write in _writes_to(subject, writes):
             if write.use not in _READS and write not in finding.writes.get(part, ()):
                 finding.writes.setdefault(part, []).append(write)
@@ -142,6 +147,15 @@ class Rules:
             finding.verdict, finding.moment = verdict._replace(own=verdict.own | finding.verdict.own), None
         if finding.verdict.is_reset_by_others:
             finding.verdict = finding.verdict._replace(decisive=finding.verdict.decisive | self.submitted.names)
+
+    def _report_failure(self, subject: Subject, error: Exception) -> None:
+        name = ".".join(map(str, (subject.own.spec.name, *subject.path)))
+        if name not in self._failed:
+            self._failed.add(name)
+            notify(
+                f"the search for tasks' writes of {name} has failed ({error!r}), so the program's changes replace "
+                "theirs. Keep data that tasks write apart from the program's"
+            )
 
     def _without_named(self, subject: Subject, verdict: Verdict) -> Verdict:
         is_scripts_object = type(subject.value) not in PLAIN and self._variables.name_of(subject.value) is not None
@@ -157,7 +171,10 @@ class Rules:
         names = _names_of(subject)
         if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
             return []
-        writes = _writes_to(subject, writes_of_program(names, subject.is_reached_by))
+        try:
+            writes = _writes_to(subject, writes_of_program(names, subject.is_reached_by))
+        except Exception:  # as in `judge`
+            return []
         changed = []
         for part, write in writes:
             is_harmless = write.use is Use.LEND and write.origin.module not in MAIN_MODULES
