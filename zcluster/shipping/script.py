@@ -2,6 +2,9 @@
 
 `Script` holds the names that the source mentions and finds the statements that have run. Notebooks and interactive
 sessions have no source; there, the functions in `__main__` take its place.
+
+The script is usually `__main__`. A profiler or a tracer may stay `__main__` itself, and run the script in a dictionary
+of its own. `namespace` returns the script's globals in both cases.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster import platform
 from zcluster.guest.unfaked import open, os
+from zcluster.text.notices import notify
 from zcluster.transport.liveness import UNDER_UWSGI
 
 DottedName = tuple[str, ...]
@@ -72,7 +76,7 @@ def assigned_paths(nodes: Iterable[ast.AST]) -> Iterator[DottedName]:
 
 
 class Script:
-    """The source of `__main__`.
+    """The source of the script.
 
     Attributes:
         body: its statements; empty if there is no source.
@@ -178,18 +182,97 @@ def _makes_unseeded(node: ast.expr) -> bool:
     )
 
 
+def _main_frames() -> list[types.FrameType]:
+    """Return the frames of the main thread, the outermost first."""
+    if UNDER_UWSGI:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
+        return []
+    frames = []
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None:
+        if frame.f_globals is not globals():  # a list that holds its own frame would be a cycle
+            frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
+
+
+def _runs_script(frame: types.FrameType) -> bool:
+    """Return whether the frame runs the top level of one of the program's files under the name `__main__`."""
+    file = frame.f_code.co_filename
+    if frame.f_code.co_name != "<module>" or frame.f_globals.get("__name__") != "__main__":
+        return False
+    return file in (frame.f_globals.get("__file__"), *sys.argv[:1]) and not _is_tool(file)
+
+
 def _top_frame() -> types.FrameType | None:
     """Return the frame in which the main thread runs the script's top level; None if it does not."""
-    if UNDER_UWSGI:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
-        return None
-    main = vars(sys.modules["__main__"])
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    top = None
-    while frame is not None:
+    main = namespace()
+    frames = [frame for frame in _main_frames() if frame.f_globals is main and frame.f_code.co_name == "<module>"]
+    # A debugger's own top level may have the same globals as the script.
+    return next(filter(_runs_script, frames), frames[0] if frames else None)
+
+
+class _Location(NamedTuple):
+    namespace: dict[str, Any]
+    file: object
+
+
+_launched: Final[weakref.WeakKeyDictionary[types.ModuleType, _Location]] = weakref.WeakKeyDictionary()
+"""The last script that each tool has run. Its threads and exit handlers outlast its top level."""
+
+
+def _locate(main: types.ModuleType) -> _Location:
+    """Return the script: `main`, unless that is an installed tool whose first call of the program was a script."""
+    itself = _Location(vars(main), vars(main).get("__file__"))
+    if not isinstance(itself.file, str) or not _is_tool(itself.file):
+        return itself
+    for frame in _main_frames():
+        file = frame.f_code.co_filename
+        if not file.startswith("<") and not _is_tool(file):
+            if _runs_script(frame):
+                _launched[main] = _Location(frame.f_globals, file)
+            break
+    return _launched.get(main, itself)
+
+
+def namespace() -> dict[str, Any]:
+    """Return the globals of the script."""
+    return _locate(sys.modules["__main__"]).namespace
+
+
+_reported: Final[set[str]] = set()
+"""The files of the scripts whose set-up is known to be lost."""
+
+
+def _report_lost_setup(file: str, reason: str, remedy: str) -> None:
+    if file not in _reported:
+        _reported.add(file)
+        notify(f"any set-up of libraries in {file} does not reach its tasks, because {reason}. {remedy}")
+
+
+def report_inner_script() -> None:
+    """Give a notice if the program runs a further script that may set up libraries, and has not made it `__main__`."""
+    main = namespace()
+    for frame in reversed(_main_frames()):
         if frame.f_globals is main and frame.f_code.co_name == "<module>":
-            top = frame
-        frame = frame.f_back
-    return top
+            return
+        if _runs_script(frame):
+            file = frame.f_code.co_filename
+            if _may_set_up(file):
+                remedy = 'Run it with runpy.run_path(..., run_name="__main__"), or pass alter_sys=True to run_module'
+                _report_lost_setup(file, 'it is not sys.modules["__main__"]', remedy)
+            return
+
+
+@functools.cache
+def _may_set_up(file: str) -> bool:
+    """Return whether a script assigns an attribute or calls a method for its effect, outside its guard and functions."""
+    try:
+        with open(file, "rb") as opened:
+            nodes = list(unguarded(parse(opened.read(), file).body))
+    except (OSError, SyntaxError, ValueError):
+        return False
+    calls = [node.value for node in nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)]
+    return any(assigned_paths(nodes)) or any(isinstance(call.func, ast.Attribute) for call in calls)
 
 
 @functools.cache
@@ -220,9 +303,9 @@ _runs: Final[weakref.WeakKeyDictionary[types.ModuleType, _Run]] = weakref.WeakKe
 
 
 def current() -> Script:
-    """Return the source of `__main__`, which is read once for each run of a script."""
+    """Return the source of the script, which is read once for each of its runs."""
     main = sys.modules["__main__"]
-    file = vars(main).get("__file__")
+    file = _locate(main).file
     frame = _top_frame() if file else None
     code = frame.f_code if frame else None
     run = _runs.get(main)
@@ -232,7 +315,7 @@ def current() -> Script:
 
 
 def _read(file: Any) -> Script:
-    """Parse the script, given `__main__.__file__`. The result is empty if the running source is not available."""
+    """Parse the script, given its `__file__`. The result is empty if the running source is not available."""
     frame = _top_frame()
     if frame is not None and frame.f_code.co_filename == "<string>" and "-c" in sys.orig_argv[:-1]:
         with suppress(SyntaxError):
@@ -249,6 +332,8 @@ def _read(file: Any) -> Script:
         if running is not None and may_be_edited(file) and compile_quietly(tree, file) != running:
             return Script(file, None, edited=True)
     except (OSError, SyntaxError, ValueError) as error:
+        if isinstance(error, FileNotFoundError) and running and not os.path.isabs(file) and not file.startswith("<"):
+            _report_lost_setup(file, "the working directory has no such file now", "Start it by its absolute path")
         return Script(file, None, edited=isinstance(error, SyntaxError))
     return Script(file, tree)
 
@@ -293,6 +378,12 @@ def is_installed(path: str) -> bool:
         return True
     entries = [entry for entry in sys.path if isinstance(entry, str) and path.startswith(entry + os.sep)]
     return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)
+
+
+@functools.lru_cache(maxsize=20_000)
+def _is_tool(path: str) -> bool:
+    """Return whether the file is installed, or is the command of an installed package."""
+    return is_installed(path) or os.path.dirname(os.path.realpath(path)) == os.path.realpath(_paths["scripts"])
 
 
 def is_own_file(namespace: dict[str, Any]) -> bool:

@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping import script
 from zcluster.shipping.definitions import MAIN, GlobalName
 from zcluster.shipping.pickling import cloudpickle_internals
 
@@ -84,8 +85,8 @@ def module_name(namespace: dict[str, Any]) -> str:
 
 
 def current_script() -> str:
-    """Return the name of the namespace that is `__main__` at this moment."""
-    return module_name(vars(sys.modules["__main__"]))
+    """Return the name of the namespace that is the script at this moment."""
+    return module_name(script.namespace())
 
 
 def has_one_script() -> bool:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 import warnings
 from typing import Any, Final
 
 from zcluster.release.moved import keep_pickled_names
+from zcluster.shipping import script
 
 FORK: Final = 'mp_context=multiprocessing.get_context("fork")'
 REMEDY: Final = (
@@ -22,7 +22,7 @@ def warn(subject: str, reason: str = "", line: int = 0, *, is_certain: bool = Tr
         f"zcluster: {subject} {verb} not reach the program's tasks{f' ({reason})' if reason else ''}. "
         f"Do it in an initializer, or pass {FORK} to Executor"
     )
-    warnings.warn_explicit(text, RuntimeWarning, vars(sys.modules["__main__"]).get("__file__", "__main__"), line)
+    warnings.warn_explicit(text, RuntimeWarning, script.namespace().get("__file__", "__main__"), line)
 
 
 class Unavailable:
