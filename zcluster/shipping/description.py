@@ -63,6 +63,7 @@ def describe(
 
     process = multiprocessing.current_process()
     main = vars(sys.modules["__main__"])
+    spec_name = getattr(main.get("__spec__"), "name", None)
     coverage_file = ""
     if hasattr(multiprocessing, "_coverage$patched"):
         coverage_file = os.environ.get("COVERAGE_RCFILE", "")
@@ -71,7 +72,7 @@ def describe(
         environment,
         tasks_max,
         main_attributes={name: main[name] for name in _MAIN_ATTRIBUTES if name in main} | {_PROCESS: own_id()},
-        main_spec=getattr(main.get("__spec__"), "name", None),
+        main_spec=None if spec_name is None else str(spec_name),  # pdb has a subclass that cannot be pickled
         authkey=bytes(process.authkey),
         preload=[] if fork_address else modules_in_use(),
         sends_code=True,

@@ -39,7 +39,7 @@ class Exports:
 
     def scan(self, own_modules: set[str]) -> None:
         """Index the libraries again."""
-        source, main = script.current(), vars(sys.modules["__main__"]).copy()
+        source, main = script.current(), script.namespace().copy()
         self._libraries, self._indexed = {}, set(own_modules)
         self.mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
         self.mentioned |= source.mentioned

@@ -274,6 +274,7 @@ class SetupDescriber:
             for name, state in received_states.items():
                 self._assigned.setdefault(name, set()).update(p for p, slot in state.slots.items() if slot.assigned)
             return None
+        script.report_inner_script()
         source = script.current()
         line = source.current_line()
         begun = sum(statement.lineno < line for statement in source.body)
@@ -358,7 +359,7 @@ class SetupDescriber:
         requested = set(received_settings if plan is None else plan.copied)
         if "register_error" in script.current().mentioned:
             requested.add("codec error handler")
-        namespaces = [script.current().mentioned, *map(vars, [sys.modules["__main__"], *self._loaded.values()])]
+        namespaces = [script.current().mentioned, script.namespace(), *map(vars, self._loaded.values())]
         if any(name in names for name in _THREAD_LIMITERS for names in namespaces):
             requested.add("thread limits")
         # The first reading stays, so that later draws in the program reseed no runner.
@@ -405,4 +406,4 @@ def _is_made_often(value: Any) -> bool:
 
 
 def _main_values() -> list[Any]:
-    return list(vars(sys.modules["__main__"]).copy().values())
+    return list(script.namespace().copy().values())

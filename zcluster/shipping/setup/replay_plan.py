@@ -174,7 +174,7 @@ class Plan:
         path = script.path_of(call.func)
         if not path:
             return []
-        function = value_at(sys.modules["__main__"], path)
+        function = value_at(script.namespace().get(path[0]), path[1:])
         names = {path[-1]}
         if type(function) is types.FunctionType and self._top.definition(function) is not None:
             names |= analyze(function.__code__).names
@@ -336,7 +336,7 @@ class Plan:
         is_lost = call.effects.changes_its_object and not call.effects.plain_places()
         if not is_lost and not (is_noticed and self._script.guarded):
             return False
-        main = vars(sys.modules["__main__"])
+        main = script.namespace()
         used = [main[name] for name in self._script.names & main.keys()]
         for own in self._own.values():
             used += vars(own.module).copy().values()
@@ -405,7 +405,7 @@ def _source_module(node: ast.ImportFrom) -> str:
     """Return the absolute name of the module in one of the script's `from MODULE import ...` statements."""
     package = ""
     if node.level:
-        script_package = str(vars(sys.modules["__main__"]).get("__package__"))
+        script_package = str(script.namespace().get("__package__"))
         package = script_package.rsplit(".", node.level - 1)[0]
     return ".".join(filter(None, [package, node.module]))
 

@@ -81,7 +81,7 @@ class TopLevel:
         self._script = script.current()
         named = self._script.mentioned | self._script.imported
         writes = Writes(started, [one.tree for name, one in own.items() if started and (one.rebound or name in named)])
-        self.scope = Scope(vars(sys.modules["__main__"]), self._script.imports, writes)
+        self.scope = Scope(script.namespace(), self._script.imports, writes)
         self._modules = {module_name(self.scope.namespace): self.scope}
         self._depth = self._turns = 0
         self._certain = True  # see `Use`; these two describe the code that is being read
