@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import re
 import sys
 import sysconfig
 import threading
@@ -29,6 +30,9 @@ from zcluster.transport.liveness import UNDER_UWSGI
 DottedName = tuple[str, ...]
 """A name and the attributes that follow it: `a.b.c`."""
 GENERATORS: Final = frozenset(("Random", "RandomState", "default_rng", "Generator"))
+ENTROPY_BITS: Final = range(97, 129)
+"""The length of the number that NumPy draws in place of a missing seed."""
+_GLOBAL_SEEDS: Final = (("random", "seed"), ("np", "random", "seed"), ("numpy", "random", "seed"))
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 
@@ -88,6 +92,9 @@ class Script:
         changed: the globals whose objects it may change in place.
         guarded: it has an `if __name__ == "__main__":` at the top level.
         unseeded: the globals to which it assigns a random generator without a seed.
+        seeds: it may seed a generator that an object holds.
+        passes_seed: it makes a generator from arguments.
+        restores_state: it may give a generator a saved state.
         edited: the file has changed since the program started, so the source is lost.
     """
 
@@ -113,6 +120,9 @@ class Script:
         self._classes = {node.name: node.keywords for node in nodes if isinstance(node, ast.ClassDef)}
         self.guarded = any(map(is_guard, self.body))
         self.unseeded = _unseeded(nodes)
+        self.seeds = any(map(_may_seed, nodes))
+        self.passes_seed = any(_makes_generator(node) and not _makes_unseeded(node) for node in nodes)
+        self.restores_state = any(re.fullmatch(r"set\w*state", name) for name in self.mentioned)
 
     def keywords_of(self, cls: type) -> dict[str, Any]:
         """Return the keywords in the head of a class statement, as far as they are literals."""
@@ -171,9 +181,26 @@ def _unseeded(nodes: list[ast.AST]) -> set[str]:
     return unseeded - seeded
 
 
-def _makes_unseeded(node: ast.expr) -> bool:
+def _may_seed(node: ast.AST) -> bool:
+    """Return whether the node may seed or replace an object's generator, or is a seed that looks like entropy."""
+    if isinstance(node, ast.Constant):
+        return type(node.value) is int and node.value.bit_length() in ENTROPY_BITS
+    if isinstance(node, ast.Assign):
+        owners = [path_of(target)[:1] for target in node.targets if isinstance(target, ast.Attribute)]
+        return _makes_generator(node.value) and any(owner != ("self",) for owner in owners)
+    if not isinstance(node, ast.Call) or path_of(node.func) in _GLOBAL_SEEDS:
+        return False
+    words = [getattr(node.func, "attr", ""), *path_of(node.func)[-1:], *(one.arg or "" for one in node.keywords)]
+    return any("seed" in word for word in words)
+
+
+def _makes_generator(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and not GENERATORS.isdisjoint(path_of(node.func)[-1:])
+
+
+def _makes_unseeded(node: ast.AST) -> bool:
     """Return whether the expression makes a random generator from no arguments, `None` or unseeded generators."""
-    if not isinstance(node, ast.Call) or GENERATORS.isdisjoint(path_of(node.func)[-1:]):
+    if not isinstance(node, ast.Call) or not _makes_generator(node):
         return False
     return all(
         (isinstance(one, ast.Constant) and one.value is None)

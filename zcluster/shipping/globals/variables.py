@@ -52,7 +52,7 @@ from zcluster.shipping.globals.changes import (
 from zcluster.shipping.globals.exports import Exports
 from zcluster.shipping.globals.reach import HARMLESS_MODULES, is_reflective, names_in_strings, track_code, track_names
 from zcluster.shipping.globals.references import Scattered, being_recorded, recording
-from zcluster.shipping.pickling import arrays, rebuild
+from zcluster.shipping.pickling import arrays, generators, rebuild
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.modules import (
     current_script,
@@ -85,6 +85,7 @@ from zcluster.shipping.pickling.plain import (
 from zcluster.shipping.pickling.rebuild import Reference
 from zcluster.shipping.pickling.value_types import ABSENT, CLASS_CACHES, CONTAINERS, PLAIN, is_frozen
 from zcluster.tasks.protocol import Definition
+from zcluster.text.notices import notify
 
 if TYPE_CHECKING:
     from zcluster.shipping.globals.inherited import Inheritance
@@ -99,6 +100,8 @@ ATTEMPTS: Final = 50
 
 _NEVER_NOTED: Final = (types.ModuleType, types.BuiltinFunctionType, Unavailable)
 _OPAQUE_LIBRARIES: Final = ("sys", "os", "builtins", "posix")
+_reported_generators: Final[set[GlobalName]] = set()
+"""The globals whose random generator has had its notice, in any program of this process."""
 
 
 class Variable:
@@ -114,11 +117,12 @@ class Variable:
         left_out: it was not sent, because it is big.
         outdated: it must be pickled again; see `aliases`.
         handles: the scattered values in it.
+        generator: the random generator that is copied with it, if it has exactly one.
     """
 
     __slots__ = (
         *("closed", "definition", "handles", "left_out", "outdated", "reads", "code", "reflective", "serial"),
-        *("value", "detector"),
+        *("value", "detector", "generator"),
     )
 
     def __init__(self, value: Any, serial: int) -> None:
@@ -131,6 +135,7 @@ class Variable:
         self.closed = True
         self.left_out = self.outdated = self.reflective = False
         self.handles: tuple[Scattered, ...] = ()
+        self.generator: Any = None
 
     def unchanged(self, with_big: bool) -> bool:
         """Return whether the definition is still current. Big data is compared only `with_big`."""
@@ -167,6 +172,7 @@ class Variables:
         self._inherited: dict[GlobalName, Variable] = {}
         self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether its size is moderate)
         self._compared: set[GlobalName] = set()  # compared with their big data during this submit
+        self._examined: dict[GlobalName, int] = {}  # the serial of the value whose generator was examined
         self._unsettled = False  # a variable became outdated
         self._known: dict[GlobalName, Variable] = {}
         self._scattered: list[GlobalName] = []  # globals that hold handles
@@ -248,8 +254,23 @@ class Variables:
                     sent = wanted or name in self.wanted or (reflective and self._is_moderate(name))
                     variable = variables[name] = self._refresh(name, sent, wanted)
                     todo += variable.reads
+                    if wanted and variable.generator is not None:
+                        self._report_generator(name, variable)
             if not self._unsettled:
                 return variables
+
+    def _report_generator(self, name: GlobalName, variable: Variable) -> None:
+        """Give a notice, once, if all runners get the same copy of a generator that has no seed."""
+        if name in _reported_generators or self._examined.get(name) == variable.serial:
+            return
+        self._examined[name] = variable.serial
+        if rebuild.receiver is None and name not in self.stored and generators.lacks_seed(variable.generator):
+            _reported_generators.add(name)
+            notify(
+                f"the global {name.variable} holds a random generator that seems to have no seed. Each process gets "
+                "the same copy, so tasks that draw from it repeat each other's numbers. Seed the generator in each "
+                f"task, or assign the global {name.variable} in an initializer"
+            )
 
     def _is_moderate(self, name: GlobalName) -> bool:
         """Return whether a global is cheap enough to send to a task that may find it by reflection."""
@@ -406,7 +427,7 @@ class Variables:
             variable.detector.add_part(globals_of(imported.module).get, imported.variable, value)
             return Kind.IMPORTED, plain_pickle((imported, self._content_of_imported(name, imported, variable)))
         if _is_unseeded(name, value):
-            return Kind.GLOBAL, plain_pickle(_new_generator(value))
+            return Kind.GLOBAL, plain_pickle(generators.new_generator(value))
         return None
 
     def _base_of_view(self, value: Any) -> GlobalName | None:
@@ -503,6 +524,8 @@ class Variables:
         """Track the functions and classes in a value that was pickled, and note what they read."""
         frozen = is_frozen(variable.value)
         variable.code = pickler.code
+        if len(pickler.generators) == 1:  # of several, each task may have its own
+            (variable.generator,) = pickler.generators.values()
         track_names(variable.detector, pickler)
         variable.reflective = is_reflective(pickler)
         variable.reads = (*pickler.reads, *(names_in_strings(pickler) if variable.reflective else ()))
@@ -611,6 +634,7 @@ class Variables:
         self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
         self.names = {key: name for key, name in self.names.items() if name.module not in gone}
         self._moderate.clear()
+        self._examined.clear()
         for names in (self.functions, self.wanted):
             for name in [name for name in names if name.module in gone]:
                 del names[name]
@@ -658,14 +682,6 @@ def _placeholder(name: GlobalName, value: Any, error: Exception) -> Evaluated | 
     return Unavailable(
         f"the global {name.variable}, a {type(value).__name__}, is not available here: {error}. {REMEDY}"
     )
-
-
-def _new_generator(generator: Any) -> Evaluated:
-    """Return an object that unpickles as a new, unseeded random generator of the same type."""
-    bits = getattr(generator, "bit_generator", None)  # NumPy's generators wrap one
-    if bits is None:
-        return Evaluated(type(generator))
-    return Evaluated(type(generator), Evaluated(type(bits)))
 
 
 def _view(view: Any, base: Any, reference: Reference) -> Evaluated:

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from zcluster.guest.unfaked import os
 from zcluster.release.moved import keep_pickled_names
 from zcluster.shipping.definitions import UNNAMED, GlobalName
-from zcluster.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types
+from zcluster.shipping.pickling import classes, cloudpickle_internals, generators, rebuild, reducers, special_types
 from zcluster.shipping.pickling.bytecode import analyze
 from zcluster.shipping.pickling.futures import is_future, reduce_future
 from zcluster.shipping.pickling.mocks import is_mock, reduce_mock
@@ -252,6 +252,7 @@ class Pickler(pickle.Pickler):
         code: all functions, classes and modules that it has met, and the names of the modules' objects.
         referred: the value of each global that was written as a reference.
         contents: the objects with an identity that were written, by `id`. Empty without `tokens`.
+        generators: the random generators that were copied into a global, by `id`.
     """
 
     dispatch_table: Any
@@ -282,6 +283,7 @@ class Pickler(pickle.Pickler):
         self.code: list[Any] = []
         self.referred: dict[GlobalName, Any] = {}
         self.contents: dict[int, Any] = {}
+        self.generators: dict[int, Any] = {}
         self._style = style
         self._names = names
         self._root = root
@@ -396,6 +398,11 @@ class Pickler(pickle.Pickler):
             return NotImplemented
         if issubclass(kind, BaseException):
             return reduce_exception(value)
+        if self._inheritance is None and generators.is_generator(kind):
+            shared = generators.reduce_shared(value)
+            if shared is not NotImplemented:
+                return shared
+            self.generators[id(value)] = value
         if kind not in self._hooked:
             self._hooked[kind] = _has_pickling_hooks(value)
         if not self._hooked[kind]:
