@@ -292,7 +292,7 @@ def report_inner_script() -> None:
 
 @functools.cache
 def _may_set_up(file: str) -> bool:
-    """Return whether a script assigns an attribute or calls a method for its effect, outside its guard and functions."""
+    """Return whether the unguarded top level of a script assigns an attribute or calls a method for its effect."""
     try:
         with open(file, "rb") as opened:
             nodes = list(unguarded(parse(opened.read(), file).body))

@@ -10,6 +10,7 @@ LIBRARY = """
 import random
 shared, lazy = random.Random(), None
 def begin(number): shared.seed(number)
+def set_state(state): shared.setstate(state)
 class Die:
     def __init__(self, generator=shared): self.generator = generator
     def roll(self): return self.generator.random()
@@ -60,7 +61,7 @@ def test_a_shared_generator_is_the_runners_own_until_the_program_seeds_it(tmp_pa
 def test_a_restored_state_is_copied(tmp_path: Path) -> None:
     text = """
         die = dice.Die()
-        if __name__ == "__main__": dice.shared.setstate(random.Random().getstate())
+        if __name__ == "__main__": dice.set_state(random.Random().getstate())
         assert run(lambda: die.roll()) == die.roll()
     """
     assert noticed(tmp_path, text) == []

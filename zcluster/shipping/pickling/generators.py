@@ -115,7 +115,7 @@ def _has_system_entropy(bits: Any) -> bool:
     """Return whether a bit generator began with 128 random bits. One that was spawned is meant for one task."""
     sequence = getattr(bits, "seed_seq", None)
     entropy = getattr(sequence, "entropy", None)
-    if type(entropy) is not int or getattr(sequence, "spawn_key", ()):
+    if type(entropy) is not int or getattr(sequence, "spawn_key", None):
         return False
     return entropy.bit_length() in script.ENTROPY_BITS
 
