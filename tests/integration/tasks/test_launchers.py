@@ -34,7 +34,7 @@ RUN_MODULE = "import runpy; runpy.run_module('script', run_name='__main__', alte
     [
         "-m cProfile -o profile script.py",
         "-m cProfile -o profile -m script",
-        "-m trace --listfuncs script.py",
+        "-m trace --count --coverdir counts --ignore-dir / script.py",
         "-m pdb -c continue -m script",
     ],
 )
