@@ -34,7 +34,7 @@ def is_named_by_script(name: str, is_same: Callable[[Value], bool]) -> bool:
     if source not in _owners:
         _owners[source] = names_of_data(source.body)
     for path in _owners[source].get(name, ()):
-        value = places.variable(vars(sys.modules["__main__"]), path[0]) if path else Value(Kind.OBJECT)
+        value = places.variable(script.namespace(), path[0]) if path else Value(Kind.OBJECT)
         for step in path[1:]:
             value = places.attribute(value, step) if _is_known(value) else value
         if not _is_known(value) or is_same(places.attribute(value, name)):
@@ -52,7 +52,7 @@ def is_named_without_script(name: str) -> bool:
     if any(name in cell and pattern.search(cell) for cell in cells()):
         return True
     if not script.current().body:
-        main = vars(sys.modules["__main__"]).copy()
+        main = script.namespace().copy()
         functions = [value for value in main.values() if own_modules.is_own_function(value)]
         if name in main or any(name in names_in(function.__code__) for function in functions):
             return True
@@ -61,7 +61,7 @@ def is_named_without_script(name: str) -> bool:
 
 def is_source_hidden() -> bool:
     """Return whether the user writes the top level, but zcluster cannot read it: on standard input, or at a prompt."""
-    source, file = script.current(), vars(sys.modules["__main__"]).get("__file__")
+    source, file = script.current(), script.namespace().get("__file__")
     is_typed = file in (None, "<stdin>") or hasattr(sys, "ps1")
     return not source.body and not cells() and (source.edited or is_typed)
 
@@ -72,7 +72,7 @@ def cells() -> list[str]:
 
 
 def _history() -> list[Any] | None:
-    history = vars(sys.modules["__main__"]).get("In")
+    history = script.namespace().get("In")
     return history if type(history) is list else None
 
 
@@ -82,12 +82,12 @@ def watch(detector: ChangeDetector) -> None:
     if history is not None:
         detector.add_length(history)
     elif not script.current().body:
-        detector.add_length(vars(sys.modules["__main__"]))
+        detector.add_length(script.namespace())
 
 
 def moment() -> object:
     """Return a value that is equal for as long as no more can have been named."""
-    return script.current(), len(_history() or ()), len(vars(sys.modules["__main__"])), len(sys.modules)
+    return script.current(), len(_history() or ()), len(script.namespace()), len(sys.modules)
 
 
 def modules() -> list[OwnModule]:

@@ -20,6 +20,7 @@ import types
 from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
+from zcluster.shipping import script
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.modules import MAIN_MODULES
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
@@ -354,4 +355,4 @@ def _is_typed_in(subject: Subject) -> bool:
     owner = vars(subject.own.module).get(str(subject.path[0]))
     package = sys.modules.get(subject.own.spec.name.partition(".")[0])
     owners = [subject.own.module, package, *([owner] if isinstance(owner, type | types.FunctionType) else [])]
-    return any(value is one for value in vars(sys.modules["__main__"]).copy().values() for one in owners)
+    return any(value is one for value in script.namespace().copy().values() for one in owners)

@@ -6,7 +6,6 @@ A submit only notes its code. That code is searched when `rules` first asks abou
 from __future__ import annotations
 
 import functools
-import sys
 import types
 import weakref
 from collections.abc import Callable, Container, Iterable
@@ -151,10 +150,10 @@ def writes_of_program(names: set[str], leads_to_data: Callable[[Value], bool]) -
             break
         names |= getters
     for own in modules:
-        if not names.isdisjoint(own.code.co_names):
+        if not names.isdisjoint(own.defined):
             outcome = search.run_top_level(own.tree.body, vars(own.module))
             writes += [write for write in outcome.writes if not write.target and not write.origin.name]
     cells = [parse_cell(cell) for cell in outside.cells() if any(name in cell for name in names)]
     for body in (script.current().body, *cells):
-        writes += search.run_top_level(body, vars(sys.modules["__main__"])).writes
+        writes += search.run_top_level(body, script.namespace()).writes
     return writes
