@@ -1,0 +1,195 @@
+"""Only the listed modules look into a program's source, bytecode, heap or frames, or use a library's private names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.bin_scripts import ROOT, load_script
+
+GUESSING = load_script("checks/guessing.py")
+
+# This list only shrinks. `bin/checks/guessing.py` explains the kinds, and prints each use.
+MAY_GUESS = {
+    "actors/future.py": "private",
+    "actors/process.py": "heap",
+    "actors/server.py": "frames",
+    "actors/sources.py": "frames source",
+    "actors/stacks.py": "frames heap private",
+    "actors/unseen.py": "private",
+    "adapters/calls.py": "bytecode",
+    "admin/job_program.py": "private",
+    "admin/job_runner.py": "private",
+    "base/pickles.py": "private",
+    "client/channel.py": "private",
+    "client/kv/cluster_aio.py": "private",
+    "client/shield.py": "frames private",
+    "coordination/values.py": "private",
+    "databases/connections.py": "private",
+    "databases/sqlalchemy_writes.py": "private",
+    "errors.py": "private",
+    "executor.py": "private",
+    "gateway/server.py": "private",
+    "gateway/stopping.py": "heap",
+    "guest/fakes.py": "private",
+    "guest/modules.py": "private",
+    "joblib.py": "private",
+    "jobs/branches/reach.py": "heap source",
+    "jobs/branches/shelter.py": "private",
+    "jobs/branches/statements.py": "source",
+    "jobs/direct.py": "frames",
+    "jobs/host.py": "frames",
+    "jobs/stacks.py": "frames",
+    "objects/interrupts.py": "bytecode frames",
+    "platform/linux.py": "private",
+    "platform/portable/exits.py": "private",
+    "platform/portable/polling.py": "private",
+    "platform/portable/processes.py": "private",
+    "services/error_log.py": "frames",
+    "shipping/calls.py": "private",
+    "shipping/description.py": "private",
+    "shipping/globals/changes.py": "private",
+    "shipping/globals/inherited.py": "private",
+    "shipping/globals/merging.py": "bytecode",
+    "shipping/globals/reach.py": "frames",
+    "shipping/pickling/arrays.py": "private",
+    "shipping/pickling/bytecode.py": "bytecode",
+    "shipping/pickling/classes.py": "private",
+    "shipping/pickling/cloudpickle_internals.py": "private",
+    "shipping/pickling/futures.py": "private",
+    "shipping/pickling/mocks.py": "private",
+    "shipping/pickling/modules.py": "private",
+    "shipping/pickling/multiprocessing.py": "private",
+    "shipping/pickling/pickler.py": "source",
+    "shipping/pickling/rebuild.py": "source",
+    "shipping/pickling/reducers.py": "private",
+    "shipping/pickling/special_types.py": "private source",
+    "shipping/pickling/value_types.py": "private",
+    "shipping/program.py": "private",
+    "shipping/script.py": "frames source",
+    "shipping/setup/effects.py": "bytecode",
+    "shipping/setup/environment.py": "private",
+    "shipping/setup/excerpts.py": "bytecode source",
+    "shipping/setup/logs.py": "private",
+    "shipping/setup/module_reach.py": "bytecode heap",
+    "shipping/setup/module_state.py": "heap private",
+    "shipping/setup/own_modules.py": "bytecode private source",
+    "shipping/setup/registries.py": "heap private",
+    "shipping/setup/replay.py": "frames private",
+    "shipping/setup/replay_plan.py": "source",
+    "shipping/setup/scope.py": "source",
+    "shipping/setup/settings.py": "private",
+    "shipping/setup/top_level.py": "source",
+    "shipping/setup/writes.py": "source",
+    "sim/checkers/replicas.py": "frames",
+    "tasks/client/aio.py": "private",
+    "tasks/client/cancellation.py": "private",
+    "tasks/client/completion.py": "private",
+    "tasks/client/task_future.py": "private",
+    "tasks/worker/fork_server.py": "private",
+    "tasks/worker/runner.py": "private",
+    "tasks/worker/startup.py": "private",
+    "tracing/__init__.py": "private",
+    "transport/datagrams.py": "private",
+}
+
+
+def breaches(package: Path, allowed: dict[str, str]) -> list[str]:
+    """Describe each use that is not allowed, and each permission that is not used."""
+    found = GUESSING.uses_by_module(package)
+    problems = []
+    for module, uses in found.items():
+        for use in uses:
+            if use.kind not in allowed.get(module, "").split():
+                problems.append(f"{module}:{use.line} may not use {use.name} ({use.kind}); see CONTRIBUTING.md")
+    for module, kinds in allowed.items():
+        used = {use.kind for use in found.get(module, [])}
+        problems += [f"{module} no longer needs {kind!r}; unlist it" for kind in kinds.split() if kind not in used]
+    return problems
+
+
+@pytest.mark.slow
+def test_exactly_the_listed_modules_guess():
+    problems = breaches(ROOT / "zcluster", MAY_GUESS)
+    assert not problems, "\n".join(problems)
+
+
+def test_an_unlisted_use_and_a_stale_entry_are_breaches(tmp_path):
+    (tmp_path / "listed.py").write_text("import ast\nimport dis")
+    (tmp_path / "unlisted.py").write_text("import ast")
+    (tmp_path / "mended.py").write_text("import json")
+    assert breaches(tmp_path, {"listed.py": "source heap", "mended.py": "frames", "deleted.py": "private"}) == [
+        "listed.py:2 may not use dis (bytecode); see CONTRIBUTING.md",
+        "unlisted.py:1 may not use ast (source); see CONTRIBUTING.md",
+        "listed.py no longer needs 'heap'; unlist it",
+        "mended.py no longer needs 'frames'; unlist it",
+        "deleted.py no longer needs 'private'; unlist it",
+    ]
+
+
+def kinds_in(source: str, package: Path) -> set[str]:
+    (package / "sample.py").write_text(source)
+    (package / "other.py").write_text("class Own:\n    def _run(self):\n        self._state = _signal = 0")
+    return {use.kind for use in GUESSING.uses_by_module(package).get("sample.py", [])}
+
+
+@pytest.mark.parametrize(
+    ("source", "kind"),
+    [
+        ("import ast", "source"),
+        ("def f():\n    from ast import parse as read", "source"),
+        ("import inspect\ninspect.getsource(f)", "source"),
+        ("from inspect import getsourcelines", "source"),
+        ("import importlib\nimportlib.import_module('ast')", "source"),
+        ("import json, dis as listing", "bytecode"),
+        ("__import__('dis')", "bytecode"),
+        ("f.__code__.co_names", "bytecode"),
+        ("import gc\ngc.get_referents(x)", "heap"),
+        ("import gc as collector\nfind = collector.get_referrers", "heap"),
+        ("from gc import get_objects", "heap"),
+        ("import gc\ngetattr(gc, 'get_objects')", "heap"),
+        ("import sys\nsys.modules['gc'].get_objects()", "heap"),
+        ("import sys\nsys._getframe(1)", "frames"),
+        ("import sys\nsys._current_frames()", "frames"),
+        ("import inspect\ninspect.currentframe()", "frames"),
+        ("from inspect import stack", "frames"),
+        ("import traceback\ntraceback.walk_stack(None)", "frames"),
+        ("frame.f_locals", "frames"),
+        ("error.__traceback__.tb_frame", "frames"),
+        ("getattr(coroutine, 'cr_frame', None)", "frames"),
+        ("import _signal", "private"),
+        ("import concurrent.futures._base", "private"),
+        ("from asyncio.futures import _chain_future", "private"),
+        ("import threading\nthreading.Thread._run", "private"),
+        ("import logging\nsetattr(logging, '_state', 1)", "private"),
+        ("lock._is_owned()", "private"),
+        ("future._asyncio_future_blocking = True", "private"),
+        ("class Mine(Theirs):\n    def run(self):\n        self._invoke_callbacks()", "private"),
+        ("vars(loop)['_thread_id']", "private"),
+        ("NAMES = ['sklearn._config']", "private"),
+    ],
+)
+def test_each_form_of_guessing_is_found(tmp_path, source, kind):
+    assert kinds_in(source, tmp_path) == {kind}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import gc\ngc.collect()",
+        "import inspect\ninspect.signature(f)",
+        "import astroid, distributed",
+        "import traceback\ntraceback.format_exception(error)",
+        "import os\nos._exit(os.statvfs('/').f_blocks)",
+        "record._replace(a=1)._asdict()",
+        "value.__dict__, value.__class__.__name__",
+        "own._run(own._state), getattr(own, '_state')",
+        "from zcluster.other import _helper",
+        "from . import ast",
+        "stack = []\nstack.append(dis)",
+        "'Uses no sys._getframe.'  # import ast",
+    ],
+)
+def test_plain_code_is_no_guessing(tmp_path, source):
+    assert kinds_in(source, tmp_path) == set()
