@@ -21,23 +21,24 @@ from zcluster.actors.hosting.files import Recipe
 from zcluster.admin import lifecycle
 from zcluster.api import Client
 from zcluster.system import process as system
-from zcluster.tasks.protocol import PYTHON
-from zcluster.version import UNKNOWN
+from zcluster.tasks.protocol import PROTOCOL, PYTHON
+from zcluster.version import UNKNOWN, is_older
 
 pytestmark = pytest.mark.slow
 
 WAIT_S = 120
-PREVIOUS = listed_releases()[1]
 EARLIER = [release for release in listed_releases()[1:] if release.printed_version != UNKNOWN]
 """The releases from 0.4.0 on, which can deploy the whole application."""
-REFUSED = """
+REPLACEABLE = [release for release in EARLIER if not is_older(release.number, "0.5.0")]
+"""The releases whose running processes outlast an installation in place."""
+TASK_AND_ACTOR = """
 import collections, zcluster
 client = zcluster.connect()
-for call in (lambda: client.submit(abs, 1).result(60), lambda: client.actor(collections.Counter)):
+for call in (lambda: client.submit(lambda: 2), lambda: client.actor(collections.Counter, "ab").total()):
     try:
-        call()
+        print(call().result(60))
     except zcluster.Conflict as error:
-        print("older version" in str(error))
+        print("refused" if "older version" in str(error) else error)
 """
 
 
@@ -62,23 +63,51 @@ def check_shop(client: Client, number: int, version: str) -> None:
     until(lambda: client.kv.get("clicks") == str(number).encode(), WAIT_S)
 
 
-def test_the_previous_release_is_upgraded_in_place_while_it_runs(tmp_path: Path, private_home: Path) -> None:
+def has_our_task_protocol(installation: Installation) -> bool:
+    return installation.python("-c", "from zcluster.tasks.protocol import PROTOCOL; print(PROTOCOL)") == str(PROTOCOL)
+
+
+def check_tasks_across_releases(installation: Installation, shares_tasks: bool) -> None:
+    """A program of another release than the cluster's gets its results, or is told to upgrade."""
+    assert installation.python("-c", TASK_AND_ACTOR).split() == ["2" if shares_tasks else "refused"] * 2
+
+
+def restart_across_task_protocols(installation: Installation, client: Client, release: Release) -> None:
+    """Commands that would strand the deployed jobs are refused, and `restart` replaces the job runners too."""
+    with pytest.raises(AssertionError, match="shop was not restarted"):
+        installation.command("restart", "jobs")
+    with pytest.raises(AssertionError, match="would stop the deployed jobs"):
+        installation.command("config", "set", "queue_max", "5000")
+    assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == release.printed_version
+    payment = client.jobs.enqueue("shop:pay")
+    until(lambda: payment.info().progress, WAIT_S)
+    installation.command("restart", "n1,router")  # as if the next command had been interrupted
+    assert f"the job {payment.id} of shop:pay has rerun=False" in installation.last_stderr
+    installation.command("restart")
+
+
+def restart_and_deploy(installation: Installation, client: Client, release: Release) -> None:
+    """With the same task protocol, the old job runner goes on until the deploy."""
+    installation.command("restart")
+    assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == release.printed_version
+    installation.command("deploy", "shop", "--timeout", "2m")
+
+
+@pytest.mark.parametrize("release", REPLACEABLE, ids=lambda release: release.number)
+def test_a_released_cluster_is_upgraded_in_place_while_it_runs(
+    tmp_path: Path, private_home: Path, release: Release
+) -> None:
     installation = Installation(tmp_path / "env")
-    installation.install_release(PREVIOUS)
+    installation.install_release(release)
+    shares_tasks = has_our_task_protocol(installation)
     with start_shop(installation) as client:
         installation.install_current()
-        check_shop(client, 1, PREVIOUS.printed_version)
-        assert installation.python("-c", REFUSED).split() == ["True", "True"]
-        with pytest.raises(AssertionError, match="shop was not restarted"):
-            installation.command("restart", "jobs")
-        with pytest.raises(AssertionError, match="would stop the deployed jobs"):
-            installation.command("config", "set", "queue_max", "5000")
-        assert client.jobs.enqueue("shop:order", 0).result(WAIT_S) == PREVIOUS.printed_version
-        payment = client.jobs.enqueue("shop:pay")
-        until(lambda: payment.info().progress, WAIT_S)
-        installation.command("restart", "n1,router")  # as if the next command had been interrupted
-        assert f"the job {payment.id} of shop:pay has rerun=False" in installation.last_stderr
-        installation.command("restart")
+        check_shop(client, 1, release.printed_version)
+        check_tasks_across_releases(installation, shares_tasks)
+        if shares_tasks:
+            restart_and_deploy(installation, client, release)
+        else:
+            restart_across_task_protocols(installation, client, release)
         installation.forget_unpickled_names()
         installation.install_unusable()  # this release, too, must outlast the next installation, and crashes after it
         check_shop(client, 2, zcluster.__version__)
@@ -88,7 +117,7 @@ def test_the_previous_release_is_upgraded_in_place_while_it_runs(tmp_path: Path,
                 system.kill_pid(pid)
         check_shop(client, 3, zcluster.__version__)
 
-        installation.install_release(PREVIOUS)
+        installation.install_release(release)
         outdated = json.loads(installation.command("status", "--json"))["outdated"]
         assert outdated["supervisor"] == zcluster.__version__
 
@@ -106,17 +135,21 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, r
     old = Installation(tmp_path / "old")
     new = Installation(tmp_path / "new")
     old.install_release(release)
+    shares_tasks = has_our_task_protocol(old)
     with start_shop(old) as client:
         check_shop(client, 1, release.printed_version)
         new.install_current()
-        assert new.python("-c", REFUSED).split() == ["True", "True"]
-        new.command("restart")
-        assert old.python("-c", REFUSED).split() == ["True", "True"]
+        check_tasks_across_releases(new, shares_tasks)
+        if shares_tasks:
+            restart_and_deploy(new, client, release)
+        else:
+            new.command("restart")
+        check_tasks_across_releases(old, shares_tasks)
         old.install_unusable()
         check_shop(client, 2, zcluster.__version__)
 
 
-@pytest.mark.deep(keep=[PREVIOUS.number])
+@pytest.mark.deep(keep=[release.number for release in REPLACEABLE])
 @pytest.mark.parametrize("release", EARLIER, ids=lambda release: release.number)
 def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path, release: Release) -> None:
     installation = Installation(tmp_path / "env")
