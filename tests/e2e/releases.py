@@ -85,6 +85,25 @@ def listed_releases() -> list[Release]:
     return releases
 
 
+class MissingCommitError(Exception):
+    """The repository's history is not at hand, or lacks a commit."""
+
+
+def export(commit: str, directory: Path, *paths: str) -> None:
+    """Write the files of a commit, or only these paths, into a directory. Raises: MissingCommitError."""
+    if not shutil.which("git"):
+        raise MissingCommitError("needs git")
+    command = ["git", f"--git-dir={PACKAGE.parent}/.git", "archive", "--format=zip", "-0", commit, *paths]
+    done = subprocess.run(command, capture_output=True, check=False)
+    if done.returncode:
+        raise MissingCommitError(f"needs a clone with the commit {commit}: git fetch --unshallow")
+    with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
+        for member in archive.infolist():
+            path = Path(archive.extract(member, directory))
+            if mode := member.external_attr >> 16:  # git gives one only to programs
+                path.chmod(mode)
+
+
 class Installation:
     """A directory on PYTHONPATH that holds zcluster. Commands run in its parent, beside `shop.py`."""
 
@@ -112,15 +131,11 @@ class Installation:
 
     def install_release(self, release: Release) -> None:
         """Install the code of an earlier release from the repository's history."""
-        command = ["git", f"--git-dir={PACKAGE.parent}/.git", "archive", "--format=zip", release.commit, "zcluster"]
-        if not shutil.which("git"):
-            pytest.skip("needs git")
-        done = subprocess.run(command, capture_output=True, check=False)
-        if done.returncode:
-            pytest.skip(f"needs a clone with the commit {release.commit}: git fetch --unshallow")
         shutil.rmtree(self.package, ignore_errors=True)
-        with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
-            archive.extractall(self._directory)
+        try:
+            export(release.commit, self._directory, "zcluster")
+        except MissingCommitError as error:
+            pytest.skip(str(error))
 
     def install_unusable(self) -> None:
         """Replace each module, as pip does, with one that fails when it is imported."""

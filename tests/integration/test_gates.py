@@ -106,7 +106,7 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
     assert settings <= set(re.findall(r"^    (ZCLUSTER_TEST_[A-Z]+)=", done.stdout, re.MULTILINE))
 
 
-CI_STEPS = ("test", "check-packages", "docs", "differential", "test--all")
+CI_STEPS = ("test", "check-packages", "docs", "differential", "released-programs", "test--all")
 
 
 @pytest.mark.parametrize("failing", [(), *((step,) for step in CI_STEPS), CI_STEPS], ids=" ".join)
@@ -132,7 +132,7 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    tests = ["test --libraries fail", "test --portable"]
+    tests = ["released-programs", "test --libraries fail", "test --portable"]
     assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", *tests]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
