@@ -60,7 +60,7 @@ class Contents:
     def warnings(self, others: Collection[Declared] = ()) -> Iterator[str]:
         """Yield a warning for each schedule, service or consumer that is declared, but not reachable from the module.
 
-        Also warn of hooks that leave its services or consumers out without saying so.
+        Also warn of hooks that leave its services or consumers out without saying so. Each declaration may add more.
 
         Args:
             others: the contents of the other deployed modules, which do run.
@@ -77,6 +77,8 @@ class Contents:
                 yield f"The {kind} {name} is not deployed; {advice}"
         yield from self._hook_warnings("consumer", "consumers")
         yield from self._hook_warnings("service", "services")
+        for target, declaration in self.declarations.items():
+            yield from declaration.warnings(target)
 
     def _hook_warnings(self, kind: Kind, work: hooks.Work) -> Iterator[str]:
         names = hooks.omitting(work)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from types import FunctionType
 from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple, TypeVar
@@ -112,6 +112,10 @@ class Declaration(ABC):
         Raises:
             NotSupported: The declaration needs something that the systems of the host's client lack.
         """
+
+    def warnings(self, target: Callable[..., object]) -> Iterable[str]:
+        """Return what a deploy should say about the decorated class or function."""
+        return ()
 
 
 def declare(target: T, declaration: Declaration) -> T:

@@ -49,7 +49,10 @@ class Converter:
     Attributes:
         exact_types: the types whose values all come back unchanged, and so need no check.
         is_plain: the annotation has no class whose code decoding could call.
+        is_usable: msgspec supports the annotation.
     """
+
+    is_usable = True
 
     def __init__(self, annotation: Any = Any, advice: str = _ADVICE) -> None:
         self._advice = advice
@@ -64,6 +67,7 @@ class Converter:
         except _ERRORS as error:
             self.decode, self._advice = decode_plain, _unusable(error)
             self.is_plain = True
+            self.is_usable = False
 
     def decode_again(self, data: bytes | msgspec.Raw) -> Any:
         """Decode a value that a workflow has had before, even if the checks of its class no longer pass."""
@@ -353,14 +357,18 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     return signature.replace(return_annotation=function) if isinstance(function, type) else signature
 
 
-def _converter(function: Callable[..., Any], annotation: object, *, is_optional: bool = False) -> Converter:
-    """Resolve one annotation on its own, because another may name a type that only type checkers import."""
-    if annotation is _Parameter.empty:
-        return PLAIN
+def resolve_annotation(function: Callable[..., Any], annotation: object) -> Any:
+    """Evaluate one annotation on its own, because another may name a type that only type checkers import."""
     namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
     holder = SimpleNamespace(__annotations__={"value": annotation})
+    return typing.get_type_hints(holder, namespace, include_extras=True)["value"]
+
+
+def _converter(function: Callable[..., Any], annotation: object, *, is_optional: bool = False) -> Converter:
+    if annotation is _Parameter.empty:
+        return PLAIN
     try:
-        resolved = typing.get_type_hints(holder, namespace, include_extras=True)["value"]
+        resolved = resolve_annotation(function, annotation)
     except (*_ERRORS, AttributeError, SyntaxError) as error:
         return Converter(advice=_unusable(error))
     with suppress(TypeError):  # an annotation need not be a type

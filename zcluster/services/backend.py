@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from zcluster.apps.parts import Host
     from zcluster.client.kv.blocking import KV
     from zcluster.services.routing import RoutedCall
+    from zcluster.services.validation import Validation
 
 program = ""
 """In a replica: `ServiceRecord.program` of its keeper."""
@@ -119,6 +120,7 @@ class Blueprint(NamedTuple):
         set_up, grace_s: see `Host`.
         max_ongoing, threads: the options of `service`; 0 means no limit.
         number: for `replica_number`.
+        validation: the option `validate`, if it is given.
     """
 
     name: str
@@ -129,6 +131,13 @@ class Blueprint(NamedTuple):
     max_ongoing: int = 0
     threads: int = 0
     number: int = 0
+    validation: Validation | None = None
+
+    def __reduce__(self) -> tuple[type[Blueprint], tuple[Any, ...]]:
+        """Leave out an unset `validation`. A replica of a release without that option fails only if it is set."""
+        if self.validation is None:
+            return Blueprint, self[:-1]
+        return Blueprint, self[:]
 
     def load(self) -> type:
         """Set this process up, and return the class.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, TypeVar, overload
 
@@ -17,6 +17,7 @@ from zcluster.jobs.options import Duration, checked_duration, checked_integer, c
 from zcluster.services.batching import batching_of
 from zcluster.services.records import Interface
 from zcluster.services.scaling import Scaling
+from zcluster.services.validation import Validation
 
 C = TypeVar("C", bound=type)
 
@@ -37,12 +38,19 @@ class Service(Declaration):
     timeout_s: float  # 0: no limit
     max_ongoing: int  # 0: no limit
     threads: int  # 0: no limit
+    validation: Validation | None = None
 
     def part(self, target: Callable[..., object], host: Host) -> Part:
         from zcluster.services.keeper import Keeper  # callers that import the class need no keeper
 
         assert isinstance(target, type)
         return Keeper(target, self, host)
+
+    def warnings(self, target: Callable[..., object]) -> Iterable[str]:
+        from zcluster.services.deploy_warnings import annotation_warnings
+
+        assert isinstance(target, type)
+        return annotation_warnings(target, self)
 
 
 @overload
@@ -51,6 +59,7 @@ def service(cls: C, /) -> C: ...
 def service(
     *,
     name: str | None = None,
+    validate: bool | None = None,
     replicas: int | tuple[int, int] = 1,
     retries: int = 0,
     balance: Balance = "least_loaded",
@@ -67,6 +76,7 @@ def service(
     /,
     *,
     name: str | None = None,
+    validate: bool | None = None,
     replicas: int | tuple[int, int] = 1,
     retries: int = 0,
     balance: Balance = "least_loaded",
@@ -84,6 +94,8 @@ def service(
 
     Args:
         name: for `client.service`. By default the name of the class.
+        validate: with True, JSON arguments are converted by their annotations, or the call is rejected. With False,
+            the gateway passes them untouched. By default it converts those that fit, and passes the others.
         replicas: their number, or the range (fewest, most) in which it follows the load.
         retries: how often a call is sent again after its replica has died during it.
         balance: how a call's replica is chosen; one of the router's policies.
@@ -120,6 +132,7 @@ def service(
             checked_limit("timeout", timeout) / SECOND,
             ongoing_max,
             0 if threads is None else checked_integer("threads", threads, 1),
+            _checked_validation(validate),
         )
         return declare(cls, declaration)
 
@@ -168,6 +181,14 @@ def _checked_interface(cls: type, max_ongoing: int, retries: object, balance: st
         takes_shell_arguments=True,
         takes_context=True,
     )
+
+
+def _checked_validation(validate: object) -> Validation | None:
+    if validate is None:
+        return None
+    if not isinstance(validate, bool):
+        raise WrongType(f"validate must be True or False, not {validate!r:.100}")
+    return Validation(validate)
 
 
 def _checked_range(replicas: object) -> tuple[int, int]:

@@ -1,16 +1,21 @@
 """A call from the gateway, in its replica. Only the replica has the module's classes, so it converts both ways.
 
-    plain values --the converters of jobs--> the method --> encoded JSON, bytes, or a `CallFailed`
+    plain values --conversion--> the method --> encoded JSON, bytes, or a `CallFailed`
 
-The annotations of services are not enforced, so a JSON argument that does not fit is passed as it came, with a warning.
-An upload has no types of its own. Each of its arguments is a list of parts, texts or bytes, and must fit.
+    validate=True     `validation` converts the arguments, or rejects the call
+    validate=False    JSON is passed untouched
+    no option         the converters of jobs convert what fits. Other JSON is passed as it came, with a warning
+
+An upload has no types of its own. Each of its arguments is a list of parts, texts or bytes, and must always fit.
+The reason why an argument does not fit may quote it. So only the caller gets that, and the log names the parameter.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from functools import cached_property, partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -20,17 +25,26 @@ from zcluster.actors.connection import AS_UPLOAD
 from zcluster.base.signatures import read_signature
 from zcluster.errors import Unpicklable
 from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
-from zcluster.jobs.shell_arguments import item_converter
+from zcluster.jobs.shell_arguments import ShellArgument, item_converter
 from zcluster.jobs.values import PLAIN, Converter, Signature
 from zcluster.platform.clock import monotonic
+from zcluster.services.annotations import find_parameter, resolved_signature
 from zcluster.services.batching import batching_of
 from zcluster.services.error_log import LOGGER
 from zcluster.services.results import JSON_ATOMS, jsonable
+from zcluster.services.upload_paths import has_path, is_path, may_fill_path
+from zcluster.services.validation import Check, Misfit, RejectedCall, Validation, Validator
 
 TEXT_LENGTH_MAX: Final = 1_000
 JSON_BYTES_MAX: Final = 4 << 20
 """Decoded JSON can take many times its size in memory."""
 WARNING_PERIOD_S: Final = 60.0
+CHOOSE_VALIDATION: Final = (
+    "In @zcluster.service, set validate=True to reject JSON that does not fit, or validate=False to get it untouched"
+)
+_CONVERTED: Final = "gets JSON converted to the annotated types"
+_UNCONVERTED: Final = "is called with unconverted JSON"
+_NO_PATH: Final = "an upload cannot fill a path or an open file. To take a file's content, annotate it as bytes"
 _BOOLEANS: Final[Mapping[Part, bool]] = {"on": True, "True": True, "1": True, "off": False, "False": False, "0": False}
 """Besides JSON's words. A checkbox sends "on", and the library requests sends "True"."""
 
@@ -66,6 +80,8 @@ def describe(error: BaseException) -> CallFailed:
     """Describe the exception of a method."""
     if isinstance(error, CallFailed):
         return CallFailed(error.reason, error.error_type, error.text)  # without its causes
+    if isinstance(error, RejectedCall):
+        return CallFailed("refused", "", error.detail[:TEXT_LENGTH_MAX])
     error_type = type(error).__name__
     text = ""
     with suppress(Exception):  # `__str__` is users' code
@@ -95,7 +111,8 @@ def sendable(value: Any) -> Any:
 class Parameters:
     """The converters for the arguments of one call of a method. Its annotations are read on first use."""
 
-    def __init__(self, instance: object, name: str) -> None:
+    def __init__(self, instance: object, name: str, validation: Validation | None = None) -> None:
+        self.validation = validation
         self._get_method = partial(getattr, instance, name)
         self._is_batched = batching_of(getattr(type(instance), name, None)) is not None
         self._of_items = {PLAIN: PLAIN}
@@ -103,8 +120,20 @@ class Parameters:
         self._quiet_until: dict[str, float] = {}
 
     @cached_property
+    def validator(self) -> Validator:
+        return Validator(self._get_method(), self._is_batched)
+
+    @cached_property
     def _signature(self) -> Signature:
         return Signature(self._get_method())
+
+    @cached_property
+    def _declared(self) -> inspect.Signature:
+        return resolved_signature(self._get_method())
+
+    @cached_property
+    def _having_paths(self) -> frozenset[str]:
+        return frozenset(name for name, one in self._declared.parameters.items() if has_path(one.annotation))
 
     @cached_property
     def _wrapped_signature(self) -> inspect.Signature | None:
@@ -134,6 +163,15 @@ class Parameters:
             self._of_items[converter] = item_converter(converter)
         return self._of_items[converter]
 
+    def declared(self, parameter: int | str) -> inspect.Parameter | None:
+        """Return the parameter that gets the argument at this position, or with this keyword."""
+        return find_parameter(self._declared, parameter)
+
+    def may_fill_path(self, declared: inspect.Parameter | None, value: Any) -> bool:
+        if declared is None or declared.name not in self._having_paths:
+            return False
+        return may_fill_path(declared.annotation, [value] if self._is_batched else value)
+
     def warn(self, event: str, detail: str) -> None:
         """Log a warning about the method, at most once in a period for each event."""
         now = monotonic()
@@ -142,24 +180,30 @@ class Parameters:
             with suppress(Exception):  # a broken handler or filter must not end the replica
                 LOGGER.warning("%s() %s: %s", self._name, event, detail)
 
+    def has_warned(self, event: str) -> bool:
+        return event in self._quiet_until
+
     def label(self, parameter: int | str) -> str:
         """Name the argument at this position, or with this keyword."""
         if isinstance(parameter, int):
             parameter = dict(enumerate(self._signature.positional_names)).get(parameter, parameter + 1)
         return f"the argument {parameter!r}"
 
+    def declared_names(self, parameters: Iterable[int | str]) -> str:
+        """Name arguments for the log. With `**kwargs`, even their keywords are the caller's data."""
+        declared = filter(None, map(self.declared, parameters))
+        return ", ".join(dict.fromkeys(one.name for one in declared))
+
     def mismatch(self, parameter: int | str, error: Exception) -> str:
-        """Say in one line why an argument does not fit."""
-        lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
-        reason = " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
-        return f"{self.label(parameter)} does not match its annotation: {reason}"
+        """Tell the caller in one line why an argument does not fit."""
+        return f"{self.label(parameter)} does not match its annotation: {_one_line(error)}"
 
 
 class HttpCall:
     """Converts the arguments of one call, which are AS_JSON or AS_UPLOAD.
 
     Attributes:
-        mismatch: why arguments were passed as they came, if any were.
+        mismatch: why arguments were passed as they came, if any were. It may quote them.
         failure: for the gateway, once `fail` has been called.
     """
 
@@ -170,23 +214,23 @@ class HttpCall:
         self._parameters = parameters
         self._encoding = encoding
         self._converted: list[int | str] = []
+        self._mismatched: list[int | str] = []
         self._has_sent_mismatch = False
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Give each argument its annotated type. Raise CallFailed for an upload that does not fit."""
-        convert: Callable[[int | str, Any], Any] = self._from_json
+        """Return the arguments for the method, or raise RejectedCall."""
+        parameters = self._parameters
         if self._encoding == AS_UPLOAD:
-            convert = self._from_parts
+            if parameters.validation is Validation.ON:
+                return parameters.validator.arguments(args, kwargs, self._validate_parts, blank=[""])
             kwargs = {name: parts for name, parts in kwargs.items() if not self._is_left_blank(name, parts)}
-        if self._encoding != AS_UPLOAD and self._parameters.may_shift(args, kwargs):
-            self.mismatch = "args do not match the parameters inside the method's decorator; send kwargs"
-            positional = list(args)
-        else:
-            positional = [convert(position, value) for position, value in enumerate(args)]
-        keywords = {name: convert(name, value) for name, value in kwargs.items()}
-        if self.mismatch:
-            self._parameters.warn("is called with unconverted JSON", self.mismatch)
-        return tuple(positional), keywords
+            positional = tuple(self._from_parts(position, parts) for position, parts in enumerate(args))
+            return positional, {name: self._from_parts(name, parts) for name, parts in kwargs.items()}
+        if parameters.validation is Validation.ON:
+            return parameters.validator.arguments(args, kwargs)
+        if parameters.validation is Validation.OFF:
+            return tuple(args), dict(kwargs)
+        return self._convert_what_fits(args, kwargs)
 
     def answer(self, value: Any) -> Any:
         """Return a result or a generator's item for the gateway, or raise CallFailed."""
@@ -206,11 +250,45 @@ class HttpCall:
                 reason = "bad_input"
         elif is_about_types and self._converted:
             labels = " and ".join(map(self._parameters.label, self._converted))[:TEXT_LENGTH_MAX]
-            advice = f"if the method expects plain JSON in {labels}, annotate that as dict, list or str, or not at all"
-            self._parameters.warn("has failed with arguments that were converted to their annotated types", advice)
-            text += f"; {advice}"
+            names = self._parameters.declared_names(self._converted)
+            self._parameters.warn(
+                "has failed with arguments that were converted to their annotated types",
+                f"if it expects plain JSON in {names}, set validate=False in @zcluster.service",
+            )
+            text += f"; if the method expects plain JSON in {labels}, annotate that as dict, list or str, or not at all"
         self.failure = CallFailed(reason, failure.error_type, text)
         return self.failure
+
+    def loggable(self, error: BaseException) -> BaseException:
+        """Return the error for the log and the status, after `fail`.
+
+        A method may itself reject the JSON that did not fit, as with `model_validate`. Such a message quotes the JSON.
+        """
+        if not self._mismatched or self.failure is None or self.failure.reason != "bad_input":
+            return error
+        names = self._parameters.declared_names(self._mismatched)
+        message = f"{type(error).__name__} after invalid JSON for {names}; only the caller gets its message"
+        return RejectedCall(message).with_traceback(error.__traceback__)
+
+    # -- JSON without the option `validate` ---------------------------------------------------------------------------
+    def _convert_what_fits(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        parameters = self._parameters
+        if parameters.may_shift(args, kwargs):
+            self.mismatch = "args do not match the parameters inside the method's decorator; send kwargs"
+            parameters.warn(_UNCONVERTED, self.mismatch)
+            positional = list(args)
+        else:
+            positional = [self._from_json(position, value) for position, value in enumerate(args)]
+        keywords = {name: self._from_json(name, value) for name, value in kwargs.items()}
+        if self._mismatched:
+            names = parameters.declared_names(self._mismatched)
+            parameters.warn(_UNCONVERTED, f"it does not match the annotation of {names}. {CHOOSE_VALIDATION}")
+        if self._converted and not parameters.has_warned(_CONVERTED):
+            names = parameters.declared_names(self._converted)
+            parameters.warn(_CONVERTED, f"{names}. {CHOOSE_VALIDATION}")
+        return tuple(positional), keywords
 
     def _from_json(self, parameter: int | str, value: Any) -> Any:
         converter = self._parameters.converter(parameter)
@@ -221,34 +299,105 @@ class HttpCall:
         except Exception as error:  # also from the checks of an annotated class
             mismatches = f"{self.mismatch}; {self._parameters.mismatch(parameter, error)}"
             self.mismatch = mismatches.removeprefix("; ")[:TEXT_LENGTH_MAX]
+            self._mismatched.append(parameter)
             return value
         if _is_json(converted):  # converting would only turn 3 into 3.0, or drop keys that a TypedDict lacks
             return value
         self._converted.append(parameter)
         return fill_defaults(converted)
 
+    # -- uploads ------------------------------------------------------------------------------------------------------
     def _is_left_blank(self, name: str, parts: list[Part]) -> bool:
         """Return whether a field is empty although its annotation takes no empty text. Browsers send such fields."""
         if parts != [""]:
             return False
         try:
             self._from_parts(name, parts)
-        except CallFailed:
+        except RejectedCall:
             return True
         return False
 
     def _from_parts(self, parameter: int | str, parts: list[Part]) -> Any:
-        converter = self._parameters.converter(parameter)
-        if len(parts) == 1 and type(parts[0]) in converter.exact_types:
-            return parts[0]
-        mismatch = ""
-        for reading in _readings(parts):
+        """Return an argument of an upload to a service that does not validate, or raise RejectedCall."""
+        parameters = self._parameters
+        converter = parameters.converter(parameter)
+
+        def convert(reading: Any) -> Any:
+            if type(reading) in converter.exact_types and reading is parts[0]:
+                return reading
             try:
-                return fill_defaults(converter.decode(pack_atoms(reading)))
-            except Exception as error:
-                if not mismatch or type(reading) is dict:  # the error about an object names its field
-                    mismatch = self._parameters.mismatch(parameter, error)
-        raise CallFailed("refused", "", mismatch)
+                converted = converter.decode(pack_atoms(reading))
+            except Exception as error:  # also from the checks of an annotated class
+                raise Misfit(_one_line(error)) from None
+            return reading if parameters.validation is Validation.OFF else fill_defaults(converted)
+
+        try:
+            return self._first_fitting(parameters.declared(parameter), parts, _readings(parts), convert)
+        except Misfit as misfit:
+            detail = f"{parameters.label(parameter)} does not match its annotation: {misfit}"
+        raise RejectedCall(f"invalid: {parameters.declared_names([parameter])}", detail)  # without the Misfit
+
+    def _validate_parts(self, check: Check, declared: inspect.Parameter, parts: list[Part]) -> Any:
+        readings = _readings(parts, with_strings=False, with_booleans=not check.parses_text)
+        return self._first_fitting(declared, parts, readings, check.convert)
+
+    def _first_fitting(
+        self,
+        declared: inspect.Parameter | None,
+        parts: list[Part],
+        readings: Iterable[Any],
+        convert: Callable[[Any], Any],
+    ) -> Any:
+        """Convert the first reading of an argument that fits, and that does not become a path. Or raise Misfit."""
+        parameters = self._parameters
+        # Without the option `validate`, a form's text counts as JSON's does, and services rely on that.
+        is_guarded = parameters.validation is not None or bytes in map(type, parts)
+        reason = ""
+        for reading in readings:
+            try:
+                if is_guarded and parameters.may_fill_path(declared, reading):
+                    raise Misfit(_NO_PATH)
+                converted = convert(reading)
+                if is_guarded and is_path(converted):
+                    raise Misfit(_NO_PATH)
+                return converted
+            except Misfit as misfit:
+                if not reason or type(reading) is dict:  # the error about an object names its field
+                    reason = str(misfit)
+        raise Misfit(reason)
+
+
+def validate_other_call(
+    parameters: Parameters, args: Sequence[Any], kwargs: Mapping[str, Any], has_context: bool
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Validate the JSON that reaches a service with `validate=True` without the gateway's mark, or raise RejectedCall.
+
+    It comes from `zcluster call`, or from a gateway that is too old to send a context. Other calls stay as they are.
+    """
+    values = [*args, *kwargs.values()]
+    if values and type(values[0]) is ShellArgument:
+        return parameters.validator.arguments(args, kwargs, _read_shell_argument, ShellArgument(None, "null"))
+    if not has_context and _is_json(values):
+        return parameters.validator.arguments(args, kwargs)
+    return tuple(args), dict(kwargs)
+
+
+def _read_shell_argument(check: Check, declared: inspect.Parameter, argument: ShellArgument) -> Any:
+    """Convert the argument's value, or its text if only that fits or a Decimal is wanted."""
+    try:
+        converted = check.convert(argument.value)
+    except Misfit:
+        with suppress(Misfit):
+            return check.convert(argument.text)
+        raise
+    if isinstance(converted, Decimal):  # a float has lost digits
+        return check.convert(argument.text)
+    return converted
+
+
+def _one_line(error: Exception) -> str:
+    lines = str(error)[:TEXT_LENGTH_MAX].splitlines()
+    return " ".join(line.strip() for line in lines if "errors.pydantic.dev" not in line)
 
 
 def _is_json(value: Any) -> bool:
@@ -260,26 +409,32 @@ def _is_json(value: Any) -> bool:
     return type(value) in JSON_ATOMS
 
 
-def _readings(parts: list[Part]) -> Iterator[Any]:
+def _readings(parts: list[Part], *, with_strings: bool = True, with_booleans: bool = True) -> Iterator[Any]:
     """Yield the values for which an argument's parts may stand, in order of preference.
+
+    Args:
+        with_strings: also read a part as a string of JSON, which drops its quotes.
+        with_booleans: also read a part as a bool, which pydantic would take for a number too.
 
     >>> list(_readings(["7"]))
     ['7', b'7', 7, ['7'], [b'7'], [7]]
     """
     if len(parts) == 1:
-        for (value,) in _list_readings(parts):
+        for (value,) in _list_readings(parts, with_strings, with_booleans):
             yield value
-    yield from _list_readings(parts)
+    yield from _list_readings(parts, with_strings, with_booleans)
 
 
-def _list_readings(parts: list[Part]) -> Iterator[list[Any]]:
+def _list_readings(parts: list[Part], with_strings: bool, with_booleans: bool) -> Iterator[list[Any]]:
     yield parts
     with suppress(UnicodeError):
         yield [part.encode() if isinstance(part, str) else part.decode() for part in parts]
     if sum(map(len, parts)) <= JSON_BYTES_MAX:
         with suppress(msgspec.DecodeError, ValueError, OverflowError, RecursionError):
             values = [msgspec.json.decode(part) for part in parts]
-            if MARK.encode() not in pack_atoms(values):  # the notes of stored jobs never come from outside
+            types = set(map(type, values))
+            is_wanted = (with_strings or str not in types) and (with_booleans or bool not in types)
+            if is_wanted and MARK.encode() not in pack_atoms(values):  # notes of stored jobs never come from outside
                 yield values
-    if all(isinstance(part, str) and part in _BOOLEANS for part in parts):
+    if with_booleans and all(isinstance(part, str) and part in _BOOLEANS for part in parts):
         yield [_BOOLEANS[part] for part in parts]

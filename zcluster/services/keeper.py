@@ -102,7 +102,14 @@ class Keeper(Part):
         self._release.report(service.name, None)
         shipped = cls if host.program is None else None
         blueprint = Blueprint(
-            service.name, shipped, host.application_id, host.set_up, host.grace_s, service.max_ongoing, service.threads
+            service.name,
+            shipped,
+            host.application_id,
+            host.set_up,
+            host.grace_s,
+            service.max_ongoing,
+            service.threads,
+            validation=service.validation,
         )
         self._launcher: Launcher = host.client.service_backend.launcher(cls, blueprint, host)
         self._wake = threading.Event()

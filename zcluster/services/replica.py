@@ -36,7 +36,7 @@ from zcluster.actors.stacks import Survey
 from zcluster.base.types import SECOND
 from zcluster.config import load_spec
 from zcluster.databases.connections import connection_care, keep_sessions
-from zcluster.errors import Conflict
+from zcluster.errors import Conflict, WrongType
 from zcluster.jobs import event_loop
 from zcluster.jobs.shell_arguments import ShellArgument, convert
 from zcluster.platform.clock import monotonic, monotonic_ns
@@ -46,9 +46,10 @@ from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batch
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
 from zcluster.services.gauge import HANDED_BACK, IS_FREE, LOAD, PROGRESS, GaugeFile
-from zcluster.services.http_calls import CallFailed, HttpCall, Parameters
+from zcluster.services.http_calls import CallFailed, HttpCall, Parameters, validate_other_call
 from zcluster.services.spans import ReplicaSpans
 from zcluster.services.surrounding import Methods
+from zcluster.services.validation import RejectedCall, Validation
 from zcluster.shipping import payload
 from zcluster.shipping.calls import Outcome, failed_call
 from zcluster.tasks import interrupt
@@ -74,6 +75,7 @@ class ReplicaServer(Server):
 
     def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str, blueprint: Blueprint) -> None:
         self._methods = frozenset(public_methods(cls))
+        self._validation = blueprint.validation
         self._gauge = GaugeFile(gauge.path_of(load_spec(startup.directory).socket_directory, actor_id), create=True)
         self._words = self._gauge.words
         self._free_slots = list(range(gauge.SLOTS, 0, -1))
@@ -86,6 +88,7 @@ class ReplicaServer(Server):
         self._spans: ReplicaSpans | None = None
         self._parameters: dict[str, Parameters] = {}
         self._http_calls: dict[IncomingCall, HttpCall] = {}
+        self._rejections: dict[IncomingCall, WrongType] = {}  # for callers other than the gateway
         self._batched: dict[str, BatchedMethod] = {}
         self._batches: dict[str, list[IncomingCall]] = {}  # the running one of each method
         self._retried_at: dict[str, int] = {}  # when an item of each batched method was last tried alone
@@ -194,6 +197,8 @@ class ReplicaServer(Server):
         http_call = self._http_calls.pop(call, None)
         if http_call is not None and http_call.failure is not None:  # the meter has had the real exception
             outcome = failed_call(http_call.failure)
+        elif call in self._rejections:
+            outcome = failed_call(self._rejections.pop(call))
         super()._send_reply(call, outcome)
         if unsent := call.caller.connection.unsent:
             self._unsent_slots.append((slot, unsent))
@@ -308,7 +313,7 @@ class ReplicaServer(Server):
         if (spans := tracing.active()) is not None:
             self._spans = ReplicaSpans(spans, self._class_name)
         self._surrounded = Methods(self._instance, self._class_name)
-        self._parameters = {name: Parameters(self._instance, name) for name in self._methods}
+        self._parameters = {name: Parameters(self._instance, name, self._validation) for name in self._methods}
         self._batched = batched_methods(self._instance, self._methods, self._method)
         with self.channel.lock:
             self._show_if_free()
@@ -324,6 +329,8 @@ class ReplicaServer(Server):
         if context is not None and context.http:
             http_call = self._http_calls[call] = HttpCall(self._parameters[call.request.method], context.http)
             return http_call.arguments(args, kwargs)
+        if self._validation is Validation.ON:
+            return validate_other_call(self._parameters[call.request.method], args, kwargs, context is not None)
         first = args[0] if args else next(iter(kwargs.values()), None)
         if type(first) is not ShellArgument:
             return args, kwargs
@@ -355,11 +362,14 @@ class ReplicaServer(Server):
     def _raised(self, call: IncomingCall, error: BaseException) -> Outcome:
         if self._spans is not None:
             self._spans.fail(call, error)
+        if http_call := self._http_calls.get(call):
+            http_call.fail(error)
+            error = http_call.loggable(error)
+        elif isinstance(error, RejectedCall):
+            self._rejections[call] = WrongType(f"{self._name(call)}() was not called: {error.detail}")
         outcome = super()._raised(call, error)
         if not isinstance(error, interrupt.Interrupted):
             self._error_log.report(call.request.method, error)
-        if http_call := self._http_calls.get(call):
-            http_call.fail(error)
         return outcome
 
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:

@@ -22,6 +22,7 @@ from tests.e2e.gateway.nginx import MANUAL
 from tests.polling import until
 from zcluster.admin.deploy import deploy
 from zcluster.gateway import app
+from zcluster.jobs.shell_arguments import ShellArgument
 
 pytestmark = needs_gateway
 LIMIT = 5 << 20
@@ -60,6 +61,44 @@ def test_own_classes_and_errors_work_in_each_kind_of_method(call, service, metho
         answer = call("POST", path, {"kwargs": {"box": {"width": width}}})
         assert answer.problem == (status, "ServiceFailed")
         assert text in answer.json["detail"].replace("[0]", "")
+
+
+@pytest.mark.parametrize("method", ["one", "batch", "items"])
+def test_a_validating_service_rejects_a_call_before_each_kind_of_method(cluster, call, method):
+    path = f"/services/StrictVision/{method}"
+    assert '{"width":4,' in call("POST", path, {"args": [{"width": "2"}]}).body.decode()
+    for request in [{"body": {"args": [{"width": "open-sesame"}]}}, form(box='{"width": "open-sesame"}'), {}]:
+        answer = call("POST", path, **request)
+        assert (answer.problem, answer.json["outcome"]) == ((422, "WrongType"), "not_applied")
+        assert "the argument 'box'" in answer.json["detail"]
+
+    def log():
+        return "".join(file.read_text() for file in Path(cluster.directory, "logs").glob("*.log"))
+
+    until(lambda: f"StrictVision.{method}() raised RejectedCall" in log())
+    assert "open-sesame" not in log()
+
+
+def test_the_option_validate_decides_what_a_method_gets(client, call):
+    assert call("POST", "/services/StrictVision/scale", {"args": ["12", 3]}).json == {"result": 36}
+    assert client.service("StrictVision").scale("12", 3).result() == "121212"
+    assert call("POST", "/services/StrictVision/label", **form(picture=b"", top="")).json == {"result": [0, 1]}
+    assert call("POST", "/services/StrictVision/label", **form(picture=b"", top="-5")).status == 422
+    for box in ({"width": 2}, 7):
+        answer = call("POST", "/services/PlainVision/one", {"args": [box]})
+        assert (answer.json["result"], answer.headers["argument-mismatch"]) == (repr(box), None)
+
+
+def test_the_shell_learns_why_its_call_is_rejected(client):
+    rejected = client.service("StrictVision").scale(ShellArgument("x", "x"), ShellArgument(3, "3"))
+    with pytest.raises(zcluster.WrongType, match="was not called: the argument 'factor' does not match"):
+        rejected.result()
+
+
+def test_the_log_of_a_deploy_names_the_converted_parameters(cluster):
+    logs = Path(cluster.directory, "logs")
+    warning = "the service AsyncVision converts JSON to the annotated types in batch(box), items(box), one(box)"
+    until(lambda: any(warning in log.read_text() for log in logs.glob("*.log")))
 
 
 def test_the_real_error_is_logged_with_its_traceback(cluster, call):

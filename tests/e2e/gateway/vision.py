@@ -109,3 +109,18 @@ class AsyncVision:
 @zcluster.job
 def echo_message(name):
     return zcluster.current_job().receive(name)
+
+
+@zcluster.service(validate=True)
+class StrictVision(AsyncVision):
+    def label(self, picture: bytes, top: int = pydantic.Field(1, gt=0)):
+        return [zlib.crc32(picture), top]
+
+    def scale(self, factor: float, width: int):
+        return factor * width
+
+
+@zcluster.service(validate=False)
+class PlainVision:
+    def one(self, box: Box):
+        return repr(box)

@@ -22,14 +22,16 @@ import msgspec
 
 from zcluster.actors.connection import CallContext
 from zcluster.actors.handle import has_async_methods
+from zcluster.errors import WrongType
 from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.release.moved import keep_pickled_names
 from zcluster.services.backend import Blueprint, Meter, Question, Reading, no_such_method
 from zcluster.services.batching import Batch, BatchedMethod, Item, Result, batched_methods
 from zcluster.services.definition import public_methods
 from zcluster.services.error_log import ErrorLog
-from zcluster.services.http_calls import HttpCall, Parameters
+from zcluster.services.http_calls import HttpCall, Parameters, validate_other_call
 from zcluster.services.surrounding import Methods
+from zcluster.services.validation import RejectedCall, Validation
 from zcluster.shipping.calls import run_coroutine
 from zcluster.shipping.payload import dump_exception
 
@@ -82,7 +84,8 @@ class RayReplica:
         self._instance = cls() if self._thread is None else self._thread.submit(cls).result()
         self._methods = public_methods(cls)
         self._surrounded = Methods(self._instance, self._name)
-        self._parameters = {name: Parameters(self._instance, name) for name in self._methods}
+        self._validation = blueprint.validation
+        self._parameters = {name: Parameters(self._instance, name, self._validation) for name in self._methods}
         self._collectors = {
             name: _Collector(method, partial(self._run_batch, name, method))
             for name, method in batched_methods(self._instance, self._methods, self._surrounded.get).items()
@@ -130,13 +133,15 @@ class RayReplica:
             accepted.begun_at_ns = monotonic_ns()
             return self._surrounded.get(method)(*args, **kwargs)
 
-        http_call = None
+        http_call = rejection = None
         try:
             if method not in self._methods:
                 raise no_such_method(self._name, method, self._methods)
             if context.http:
                 http_call = HttpCall(self._parameters[method], context.http)
                 args, kwargs = http_call.arguments(args, kwargs)
+            elif self._validation is Validation.ON:
+                args, kwargs = validate_other_call(self._parameters[method], args, kwargs, has_context=bool(encoded))
             async with self._room:
                 if (collector := self._collectors.get(method)) is not None:
                     value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused, accepted)
@@ -145,14 +150,22 @@ class RayReplica:
             if http_call is not None and not isinstance(value, HandedBack | GeneratorType | AsyncGeneratorType):
                 value = http_call.answer(value)
         except BaseException as error:
-            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(error))
-            if method in self._methods:
-                self._error_log.report(method, error)
+            logged = error
             if http_call is not None:
-                return http_call.fail(error)  # raising it would pickle the real exception as its context
-            raise
+                http_call.fail(error)
+                logged = http_call.loggable(error)
+            self._meter.answered(method, context.submitted_at_ns, accepted.begun_at_ns, dump_exception(logged))
+            if method in self._methods:
+                self._error_log.report(method, logged)
+            if http_call is not None:
+                return http_call.failure  # raising it would pickle the real exception as its context
+            if not isinstance(error, RejectedCall):
+                raise
+            rejection = WrongType(f"{self._name}.{method}() was not called: {error.detail}")
         finally:
             self._accepted.remove(accepted)
+        if rejection is not None:
+            raise rejection  # here it has no context, whose class an older caller would lack
         if isinstance(value, HandedBack):
             self._meter.handed_back()
         else:

@@ -1,0 +1,288 @@
+"""The option `validate`, apart from what FastAPI decides; what a deploy says about it; and what the log gets."""
+
+import asyncio
+import dataclasses
+import functools
+import pickle
+import re
+from collections.abc import Iterable
+from datetime import date
+from decimal import Decimal
+from random import Random
+from typing import Annotated
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from annotated_types import Gt
+from pydantic import Field
+
+import zcluster
+from tests.depth import SEED, deep
+from tests.unit.services.annotated_calls import Colour, Order, Point, Receiver, draw, method_with, parameter
+from zcluster.actors.connection import AS_JSON, AS_UPLOAD, CallContext
+from zcluster.adapters.ray.replica import RayReplica
+from zcluster.jobs.shell_arguments import ShellArgument
+from zcluster.services import validation
+from zcluster.services.backend import Blueprint
+from zcluster.services.definition import service_of
+from zcluster.services.http_calls import CallFailed, validate_other_call
+from zcluster.services.validation import RejectedCall, Validation
+
+SECRET = "open-sesame"
+
+
+class Item(msgspec.Struct):
+    count: Annotated[int, msgspec.Meta(gt=0)]
+
+
+@attrs.define
+class Size:
+    width: int
+
+
+@dataclasses.dataclass
+class Limited:
+    count: Annotated[int, Gt(0)]
+
+
+class Tensor:
+    pass
+
+
+@pytest.fixture(autouse=True)
+def forget_declarations(monkeypatch):
+    monkeypatch.setattr("zcluster.apps.parts.declared", set())
+
+
+def reason(receiver, *call):
+    with pytest.raises(RejectedCall) as caught:
+        receiver(*call)
+    return caught.value.detail
+
+
+def warnings_of(validate, **methods):
+    cls = zcluster.service(validate=validate)(type("Shop", (), methods))
+    return list(service_of(cls).warnings(cls))
+
+
+def test_the_option_takes_only_a_bool():
+    with pytest.raises(zcluster.WrongType, match="True or False"):
+        warnings_of("strict")
+
+
+def test_a_rejection_names_each_invalid_or_missing_argument():
+    def buy(self, order: Order, price: float, count: int): ...
+
+    detail = reason(Receiver(buy), [{"count": -5}, "dear"])
+    assert re.fullmatch("the argument 'order' .* count: .* than 0; .* 'price' .* number; .* 'count' is missing", detail)
+
+
+@pytest.mark.parametrize("call", [([1, 2], {}), ([1], {"count": 1}), ([], {"cuont": 1}), ([], {"count": 1, "N": 2})])
+def test_a_surplus_argument_is_rejected(call):
+    def buy(self, count: int = Field(1, alias="N")): ...
+
+    assert Receiver(buy)([], {"N": "2"}) == {"count": 2}
+    assert reason(Receiver(buy), *call)
+
+
+def test_null_is_none_if_that_fits_and_else_the_default():
+    def buy(self, needed: int | None, limit: int | None = 3, count: int = 1, top: int = Field(2)): ...
+
+    assert Receiver(buy)([None] * 4) == {"needed": None, "limit": None, "count": 1, "top": 2}
+    assert reason(Receiver(method_with(parameter("count", int))), [None])
+
+
+def test_each_kind_of_parameter_is_converted():
+    def buy(self, first: int, second: int = Field(2), /, *more: int, last: Iterable[int] = (), **other: float): ...
+
+    assert Receiver(buy)(["1"]) == {"first": 1, "second": 2, "more": (), "last": (), "other": {}}
+    expected = {"first": 1, "second": 5, "more": (6,), "last": [7], "other": {"first": 1.5}}
+    assert Receiver(buy)(["1", "5", "6"], {"last": ["7"], "first": "1.5"}) == expected
+    assert reason(Receiver(buy), [1, 2, "x"])
+    assert reason(Receiver(buy), [1], {"any": "x"})
+
+
+def test_a_decorator_cannot_shift_an_argument_past_its_check():
+    def buy(self, user: str = "", count: int = 1): ...
+
+    shifting = functools.wraps(buy)(lambda self, *args, **kwargs: buy(self, "ada", *args, **kwargs))
+    assert Receiver(shifting).parameters.validator.arguments(["x"], {}) == ((), {"user": "x"})
+
+
+@pytest.mark.parametrize(
+    ("annotation", "good", "converted", "bad"),
+    [
+        (Item, {"count": 1}, Item(1), {"count": 0}),
+        (list[Size], [{"width": 1}], [Size(1)], [{}]),
+        (Annotated[int, msgspec.Meta(gt=0)], 1, 1, 0),
+        (Tensor | None, None, None, [1.5]),
+    ],
+)
+def test_types_that_pydantic_lacks_are_checked_too(annotation, good, converted, bad):
+    receiver = Receiver(method_with(parameter("value", annotation)))
+    assert receiver([good]) == {"value": converted}
+    assert reason(receiver, [bad])
+
+
+def test_without_pydantic_json_must_have_the_exact_type(monkeypatch):
+    def buy(self, point: Point, day: date, count: int, is_gift: bool = False): ...
+
+    monkeypatch.setattr(validation, "_pydantic", lambda: None)
+    expected = {"point": Point(1), "day": date(2030, 1, 2), "count": 12, "is_gift": True}
+    assert Receiver(buy)([{"x": 1}, "2030-01-02", 12, True]) == expected
+    form = {"point": ['{"x": 1}'], "day": ["2030-01-02"], "count": ["12"], "is_gift": ["on"]}
+    assert Receiver(buy)([], form, AS_UPLOAD) == expected
+    assert "'count'" in reason(Receiver(buy), [{"x": 1}, "2030-01-02", "12"])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "is_batched", "has_pydantic"),
+    [
+        ("Undefined", False, True),
+        (Annotated[list[Item], Field(max_length=1)], False, True),
+        (Tensor, True, True),
+        (Annotated[list[int], Gt(0)], True, True),
+        (Annotated[int, Gt(0)], False, False),
+        (Limited, False, False),
+        (Point | Limited, False, False),
+    ],
+)
+def test_an_annotation_is_never_ignored(monkeypatch, annotation, is_batched, has_pydantic):
+    if not has_pydantic:
+        monkeypatch.setattr(validation, "_pydantic", lambda: None)
+    method = method_with(parameter("value", annotation, None), is_batched=is_batched)
+    (warning,) = warnings_of(True, take=method)
+    assert warning.startswith("Shop.take() rejects every JSON value for value")
+    assert "cannot check" in reason(Receiver(method), [1])
+    assert Receiver(method)() == {"value": None}
+
+
+def test_the_shells_arguments_are_validated_and_a_programs_are_not():
+    def buy(self, name: str, price: Decimal, count: Annotated[int, Gt(0)]): ...
+
+    parameters = Receiver(buy).parameters
+    typed = [ShellArgument(12, "12"), ShellArgument(1.1, "1.10"), ShellArgument(3, "3")]
+    _, keywords = validate_other_call(parameters, typed, {}, has_context=True)
+    assert repr(keywords) == repr({"name": "12", "price": Decimal("1.10"), "count": 3})
+    with pytest.raises(RejectedCall):
+        validate_other_call(parameters, [*typed[:2], ShellArgument(0, "0")], {}, has_context=True)
+    assert validate_other_call(parameters, [1, 2, 0], {}, has_context=True) == ((1, 2, 0), {})
+
+
+def test_without_validation_a_form_gives_plain_values():
+    def buy(self, order: Order, count: int, day: date, picture: bytes): ...
+
+    form = {"order": ['{"count": 1}'], "count": ["3"], "day": ["2030-01-02"], "picture": [b"1"]}
+    expected = {"order": {"count": 1}, "count": 3, "day": "2030-01-02", "picture": b"1"}
+    assert Receiver(buy, validate=False)([], form, AS_UPLOAD) == expected
+
+
+def test_a_deploy_names_the_converted_parameters_until_the_option_is_set():
+    def buy(self, order: Order, count: int, day: date | None, picture: bytes, tensor: Tensor): ...
+
+    def plain(self, texts: list[str], options: dict[str, float]): ...
+
+    def paint(colours: list[Colour]): ...
+
+    unresolved = method_with(parameter("other", "Undefined"))
+    methods = {"buy": buy, "unresolved": unresolved, "plain": plain, "paint": staticmethod(paint), "_private": buy}
+    (warning,) = warnings_of(None, **methods)
+    assert " in buy(order, day), paint(colours), and " in warning
+    assert "validate=True" in warning
+    assert "validate=False" in warning
+    assert warnings_of(False, **methods) == warnings_of(None, plain=plain) == []
+
+
+def test_a_deploy_names_each_generated_parameter_that_is_converted():
+    for seed in range(deep(200)):
+        annotation, draw_value = draw(Random(f"{SEED} {seed}"))
+        method = method_with(parameter("value", annotation))
+        values = [draw_value() for _ in range(10)]
+        usual, untouched = Receiver(method, validate=None), Receiver(method, validate=False)
+        assert all(untouched([value])["value"] is value for value in values)
+        if any(usual([value])["value"] is not value for value in values):
+            assert warnings_of(None, take=method), annotation
+
+
+def test_an_older_replica_can_load_a_blueprint_unless_it_would_skip_the_option():
+    usual = Blueprint("Shop", None, "", print, 1.0)
+    chosen = usual._replace(validation=Validation.ON)
+    assert [len(one.__reduce__()[1]) for one in (usual, chosen)] == [8, 9]
+    assert pickle.loads(pickle.dumps([usual, chosen])) == [usual, chosen]
+
+
+# -- in a replica. That of Ray runs without Ray -----------------------------------------------------------------------
+class Login(pydantic.BaseModel):
+    user: str
+    password: str
+
+    @pydantic.field_validator("user")
+    @classmethod
+    def check(cls, user):
+        raise ValueError(f"{user} is unknown")
+
+
+class Door:
+    def enter(self, login: Login, **colours: Colour):
+        return Login.model_validate(login).user
+
+    @zcluster.batched(size=1)
+    def double(self, number: list[int]):
+        return [2 * one for one in number]
+
+
+def call_replica(monkeypatch, validation, method, kwargs, encoding):
+    """Return the result of a call, and the replica's figures. Without an encoding, the caller sends no context."""
+
+    async def call():
+        replica = RayReplica(Blueprint("Door", Door, "", lambda: None, 1.0, validation=validation))
+        context = msgspec.msgpack.encode(CallContext(http=encoding)) if encoding else b""
+        try:
+            return await replica.call(method, (), kwargs, encoded=context), await replica.probe("now")
+        finally:
+            await replica.probe("drain")
+
+    monkeypatch.setattr("zcluster.services.backend._number", None)  # a replica sets it
+    return asyncio.run(call())
+
+
+@pytest.mark.parametrize(("validation", "expected"), [(Validation.ON, 24), (Validation.OFF, "1212")])
+@pytest.mark.parametrize("encoding", [AS_JSON, ""], ids=["gateway", "older gateway"])
+def test_the_option_holds_on_ray(monkeypatch, validation, expected, encoding):
+    assert call_replica(monkeypatch, validation, "double", {"number": "12"}, encoding)[0] == expected
+
+
+def test_an_older_gateway_gets_a_rejection_that_it_knows(monkeypatch):
+    with pytest.raises(zcluster.WrongType, match="'number' does not match") as caught:
+        call_replica(monkeypatch, Validation.ON, "double", {"number": "x"}, "")
+    assert caught.value.__context__ is None
+
+
+@pytest.mark.parametrize("validation", [Validation.ON, None])
+@pytest.mark.parametrize(
+    ("kwargs", "encoding"),
+    [
+        ({"login": {"password": SECRET}}, AS_JSON),
+        ({"login": {"user": SECRET, "password": ""}}, AS_JSON),
+        ({"login": {}, SECRET: SECRET}, AS_JSON),
+        ({"login": [f'{{"password": "{SECRET}"}}']}, AS_UPLOAD),
+        ({SECRET: [SECRET]}, AS_UPLOAD),
+    ],
+)
+def test_a_rejected_call_leaves_no_value_in_the_log_or_the_status(monkeypatch, caplog, validation, kwargs, encoding):
+    failure, reading = call_replica(monkeypatch, validation, "enter", kwargs, encoding)
+    assert isinstance(failure, CallFailed)
+    assert failure.reason in ("refused", "bad_input")
+    assert "Door.enter() raised" in caplog.text
+    assert reading.methods["enter"].last_error is not None
+    assert SECRET not in caplog.text + repr(reading)
+
+
+def test_a_replica_names_the_option_at_its_first_conversion(caplog):
+    receiver = Receiver(method_with(parameter("day", date)), validate=None)
+    for _ in range(2):
+        receiver(["2030-01-02"])
+    (message,) = caplog.messages
+    assert re.search("converted .*: day. .*validate=False", message)
