@@ -156,14 +156,15 @@ def load(
         if contents.code is not None:
             require_workers(spec)
         _check_reservations(contents, workers)
+        others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
+        # This evaluates annotations, which may import a lazy module. So it comes before the search for threads.
+        warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
         _close_django_connections()
         _flush_log_handlers()
         unshareable = shared_descriptors.describe_new(earlier_descriptors, spec.socket_directory)
         unshareable += fork_safety.missing_threads(earlier_threads)
         if _has_used_etcd():
             unshareable.append("a client of etcd, even a closed one")
-        others = [one for one in deployments.read_valid(spec.path) if one.module != module.__name__]
-        warnings = list(contents.warnings([deployments.declared_now(spec.path, one) for one in others]))
         warnings += _fork_warnings(module.__name__, unshareable)
         start.on_warnings(warnings)
         known = None
