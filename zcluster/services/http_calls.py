@@ -121,7 +121,10 @@ class Parameters:
 
     @cached_property
     def validator(self) -> Validator:
-        return Validator(self._get_method(), self._is_batched)
+        validator = Validator(self._get_method(), self._is_batched)
+        for name, reason in validator.unenforceable().items():  # with `apps.run`, no deploy has said so
+            self.warn(f"cannot check the annotation of {name}", reason)
+        return validator
 
     @cached_property
     def _signature(self) -> Signature:

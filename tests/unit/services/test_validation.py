@@ -149,13 +149,14 @@ def test_without_pydantic_json_must_have_the_exact_type(monkeypatch):
         (Point | Limited, False, False),
     ],
 )
-def test_an_annotation_is_never_ignored(monkeypatch, annotation, is_batched, has_pydantic):
+def test_an_annotation_is_never_ignored(monkeypatch, caplog, annotation, is_batched, has_pydantic):
     if not has_pydantic:
         monkeypatch.setattr(validation, "_pydantic", lambda: None)
     method = method_with(parameter("value", annotation, None), is_batched=is_batched)
     (warning,) = warnings_of(True, take=method)
     assert warning.startswith("Shop.take() rejects every JSON value for value")
     assert "cannot check" in reason(Receiver(method), [1])
+    assert "cannot check the annotation of value" in caplog.text
     assert Receiver(method)() == {"value": None}
 
 
