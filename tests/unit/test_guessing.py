@@ -75,6 +75,7 @@ MAY_GUESS = {
     "shipping/setup/module_reach.py": "bytecode heap",
     "shipping/setup/module_state.py": "heap private",
     "shipping/setup/own_modules.py": "bytecode private source",
+    "shipping/setup/ownership/data_flow.py": "bytecode source",
     "shipping/setup/registries.py": "heap private",
     "shipping/setup/replay.py": "frames private",
     "shipping/setup/replay_plan.py": "source",
