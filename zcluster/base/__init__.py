@@ -6,6 +6,7 @@ operations   the table of operation codes
 checksum     the CRC-32 of logs and checkpoints
 pickles      the standard pickler and cloudpickle, for pickles that stand alone
 signatures   the signatures of users' functions
+raising      exceptions that leave no reference cycles
 backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their sentences
 histogram    durations in fixed buckets

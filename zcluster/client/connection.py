@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from zcluster.base import wire
+from zcluster.base.raising import copy_error
 from zcluster.base.types import SECOND, Nanoseconds, ReplicaId
 from zcluster.client.channel import Channel
 from zcluster.client.log import LOGGER
@@ -232,7 +233,7 @@ class ThreadConnection(Connection):
                     question.withdraw()
         answer = slot.value if slot.done else self.session.read_timeout()
         if isinstance(answer, Exception):
-            raise answer
+            raise copy_error(answer)
         return answer
 
     @shielded
@@ -281,7 +282,7 @@ class ThreadConnection(Connection):
         if not slot.done:
             raise Unknown("the client's own threads did not get to run in time: the outcome is not known")
         if isinstance(slot.value, Exception):
-            raise slot.value
+            raise copy_error(slot.value)
         return slot.value
 
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:

@@ -18,6 +18,7 @@ from collections.abc import AsyncGenerator, Callable
 from logging import INFO
 from typing import Any, Final
 
+from zcluster.base.raising import copy_error
 from zcluster.base.types import NEVER, Nanoseconds, ReplicaId
 from zcluster.client.channel import SocketSet, close_at_exit
 from zcluster.client.connection import Connection
@@ -123,7 +124,7 @@ class LoopConnection(Connection):
             timer.cancel()
             question.withdraw()
         if isinstance(answer, Exception):
-            raise answer
+            raise copy_error(answer)
         return answer
 
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:

@@ -28,6 +28,7 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from zcluster.base.raising import copy_error
 from zcluster.client.requests import text
 from zcluster.coordination.steps import Change, Steps, current_revision
 from zcluster.errors import InvalidInput, LeaseExpired, TooLarge
@@ -97,7 +98,7 @@ def _read_keys(keys: Sequence[str], kv: Any, seconds: float) -> Any:
 def _checked(result: Any) -> Any:
     """Raise the error that stands in place of a pipeline's result."""
     if isinstance(result, Exception):
-        raise result
+        raise copy_error(result)
     return result
 
 

@@ -11,12 +11,12 @@ workflow does this itself, so the order in which a user retries parents and chil
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.base.raising import origins
 from zcluster.errors import JobFailed
 from zcluster.jobs import records, transitions
 from zcluster.jobs.journal import Journal, step_write
@@ -66,21 +66,6 @@ def _failed_jobs(error: BaseException) -> set[tuple[str, str]]:
     """Return the queue and id of each job whose JobFailed has led to an exception."""
     infos = [getattr(origin, "info", None) for origin in origins(error) if isinstance(origin, JobFailed)]
     return {(info.queue, info.id) for info in infos if info is not None}
-
-
-def origins(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception with its causes, contexts and members, at any depth."""
-    visited = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in visited:
-            continue
-        visited.add(id(current))
-        yield current
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
-        pending += [current.__cause__, current.__context__]
 
 
 def _explain(error: BaseException, child_ids: list[str]) -> None:

@@ -21,8 +21,8 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.raising import origins
 from zcluster.jobs import records
-from zcluster.jobs.child_retries import origins
 from zcluster.jobs.journal import LOGGER, Journal, patiently
 from zcluster.jobs.retries import Retry
 
@@ -147,6 +147,10 @@ class Fallbacks:
                     timeout.name,
                     self._journal.id,
                 )
+
+    def handled_errors(self) -> list[Exception]:
+        """Return the exceptions of steps, children and timeouts that this object keeps."""
+        return [*self.failures, *(timeout.handled for timeout in self._marked if timeout.handled is not None)]
 
     def forget(self, event_name: str) -> None:
         """Delete a mark, if there is one."""

@@ -24,6 +24,7 @@ from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
 from zcluster.base import wire
 from zcluster.base.operations import TABLE
+from zcluster.base.raising import copy_error
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import (
@@ -189,7 +190,7 @@ def _update_one(*op: Any) -> Calls[Any]:
     ttl_ms = op[3] if op[0] == wire.OP_INCREMENT_TTL else None
     (result,) = yield from update(op[1], [op], ttl_ms)
     if isinstance(result, Error):
-        raise result
+        raise copy_error(result)
     return result
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.adapters.etcd import calls
 from zcluster.base import wire
+from zcluster.base.raising import copy_error
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.errors import Busy, Unknown
 from zcluster.platform.clock import monotonic
@@ -51,7 +52,7 @@ class Update:
         if not self.future.done():
             raise Unknown("etcd did not say in time whether it applied this: read the key, and write again if need be")
         if isinstance(result := self.future.result(), Exception):
-            raise result
+            raise copy_error(result)
         return result
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster.base import wire
+from zcluster.base.raising import copy_error
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.cached_reads.copies import REVISION_READ, Copy, ReadOp
 from zcluster.cached_reads.reader import TableReader
@@ -67,7 +68,7 @@ def lists_and_writes(ops: Ops) -> bool:
 def only_result(results: list[Any]) -> Any:
     """Return the result of a pipeline of one operation, or raise its error."""
     if isinstance(results[0], Exception):
-        raise results[0]
+        raise copy_error(results[0])
     return results[0]
 
 

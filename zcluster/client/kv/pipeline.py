@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 from zcluster.base import wire
 from zcluster.base.internals import HidesInternals
 from zcluster.base.operations import TABLE, Operation
+from zcluster.base.raising import copy_error
 from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
 from zcluster.client.kv.operations import OperationBuilder, Versioned, build_call, checked_range, list_page, take_page
@@ -54,7 +55,7 @@ class PipelineResult(Generic[T]):
                 "not executed yet: call execute() or leave the `with` block; for a transaction, commit()"
             )
         if isinstance(self._value, Exception):
-            raise self._value
+            raise copy_error(self._value)
         value: T = self._value
         return value
 
@@ -171,9 +172,10 @@ def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> l
 
 
 def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
-    """Fill all placeholders with the same error."""
+    """Fill all placeholders with the same error, without the frames that refer to them."""
+    stored = copy_error(error)
     for result in results:
-        result._value = error
+        result._value = stored
 
 
 def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLarge:
@@ -249,7 +251,7 @@ class _PipelineOperations(Operations, Generic[Held]):
 def _raise_first(values: list[Any]) -> None:
     for value in values:
         if isinstance(value, Exception):
-            raise value
+            raise copy_error(value)
 
 
 class Pipeline(_PipelineOperations[Lease]):

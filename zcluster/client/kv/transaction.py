@@ -45,15 +45,42 @@ class Branch(Operations):
         self._check_all(size_bytes)
 
 
+class _Capacity:
+    """What is left of a transaction's limits. Both branches use it, so that neither refers to the other in a cycle."""
+
+    def __init__(self, builder: OperationBuilder) -> None:
+        self._builder = builder
+        self._count = 0
+        self._size_bytes = 0
+        self.is_committed = False
+
+    def check_open(self) -> None:
+        if self.is_committed:
+            raise InvalidInput("this transaction was committed; begin another one with kv.transaction()")
+
+    def take(self, size_bytes: int) -> None:
+        """Count one more comparison or operation. Raise TooLarge if it does not fit."""
+        self.check_open()
+        if self._count >= self._builder.transaction_ops_max:
+            self._builder.refresh_limits()
+        most = self._builder.transaction_ops_max
+        if self._count >= most:
+            refusal = f"a transaction has at most {most} comparisons and operations: transaction_ops_max"
+            raise self._builder.too_large(refusal, "transaction_ops_max")
+        if self._size_bytes + size_bytes > PIPELINE_BYTES_MAX:
+            raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
+        self._count += 1
+        self._size_bytes += size_bytes
+
+
 class _Transaction(Operations):
     """The part of a transaction that is the same for threads and event loops. Not thread-safe."""
 
     def __init__(self, builder: OperationBuilder) -> None:
         super().__init__(builder)
         self._comparisons: list[tuple[str, bytes | int | None]] = []
-        self._comparisons_bytes = 0
-        self._committed = False
-        self.otherwise = Branch(builder, self._check_room)
+        self._capacity = _Capacity(builder)
+        self.otherwise = Branch(builder, self._capacity.take)
 
     def compare(self, key: str, value: bytes | None) -> None:
         """Require that the key has this value. None requires that the key does not exist."""
@@ -69,29 +96,14 @@ class _Transaction(Operations):
     def _compare(self, key: str, operand: bytes | int | None, size_bytes: int) -> None:
         self._check_room(size_bytes)
         self._comparisons.append((key, operand))
-        self._comparisons_bytes += size_bytes
-
-    def _check_open(self) -> None:
-        if self._committed:
-            raise InvalidInput("this transaction was committed; begin another one with kv.transaction()")
 
     def _check_room(self, size_bytes: int) -> None:
-        self._check_open()
-        size_bytes += self._comparisons_bytes + self._size_bytes + self.otherwise._size_bytes
-        count = len(self._comparisons) + len(self._ops) + len(self.otherwise._ops)
-        if count >= self._builder.transaction_ops_max:
-            self._builder.refresh_limits()
-        most = self._builder.transaction_ops_max
-        if count >= most:
-            refusal = f"a transaction has at most {most} comparisons and operations: transaction_ops_max"
-            raise self._builder.too_large(refusal, "transaction_ops_max")
-        if size_bytes > PIPELINE_BYTES_MAX:
-            raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
+        self._capacity.take(size_bytes)
 
     def _operation(self) -> tuple[Op, int]:
         """Mark the transaction as committed, and return it as one operation, with its size in bytes."""
-        self._check_open()
-        self._committed = True
+        self._capacity.check_open()
+        self._capacity.is_committed = True
         blob = wire.encode([self._comparisons, self._ops, self.otherwise._ops])
         return (wire.OP_TRANSACT, blob), len(blob) + OP_BYTES
 

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.base.internals import HidesInternals
+from zcluster.base.raising import copy_error
 from zcluster.client.requests import TIMEOUT_S_MAX
 from zcluster.client.shield import Doorbell, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
@@ -121,7 +122,7 @@ class Reader(ABC, metaclass=HidesInternals):
             return False
         if isinstance(answer, Exception):
             self.close()
-            raise answer
+            raise copy_error(answer)
         if self.previous:
             changes = map(Change, answer[1::4], answer[2::4], answer[::4])
             self._changes = map(Change.with_previous, changes, answer[3::4])
