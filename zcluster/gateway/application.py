@@ -17,6 +17,7 @@ from starlette.routing import compile_path
 from starlette.types import Receive, Scope, Send
 
 from zcluster.api import Client
+from zcluster.base.raising import drop_tracebacks
 from zcluster.config import make_settings
 from zcluster.gateway import jobs, keys, openapi, services, streams
 from zcluster.gateway.admission import Admission
@@ -55,7 +56,8 @@ class Gateway:
         inbox = Inbox(receive)
         try:
             response = await self._answer(scope, inbox.receive, send)
-        except ClientDisconnect:
+        except ClientDisconnect as error:
+            drop_tracebacks(error)
             return
         except Exception as error:
             response = reported(error).response()

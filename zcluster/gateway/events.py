@@ -23,6 +23,7 @@ from typing import Any, Final
 import msgspec
 from starlette.requests import ClientDisconnect
 
+from zcluster.base.raising import drop_tracebacks
 from zcluster.gateway.admission import LOGGER
 from zcluster.gateway.exchange import EVENTS, Exchange
 from zcluster.gateway.problems import Problem, problem_of
@@ -105,9 +106,13 @@ async def _send_chunk(exchange: Exchange, chunk: bytes, *, is_last: bool) -> Non
 
 
 def reported(error: Exception) -> Problem:
-    """Return the problem that reports an error. The details of an unexpected error go only to the log."""
+    """Return the problem that reports an error. The details of an unexpected error go only to the log.
+
+    The error loses its traceback, whose frames hold the request's body and may refer to the error in a cycle.
+    """
     problem = problem_of(error)
-    if problem is not None:
-        return problem
-    LOGGER.error("a request has failed", exc_info=error)
-    return Problem(500, "Error", "the request has failed; the gateway's log has the reason", "unknown")
+    if problem is None:
+        LOGGER.error("a request has failed", exc_info=error)
+        problem = Problem(500, "Error", "the request has failed; the gateway's log has the reason", "unknown")
+    drop_tracebacks(error)
+    return problem

@@ -210,6 +210,7 @@ class Wait:
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: Any) -> None:
         assert self._listener is not None
         self._listener.cancel()
+        self._listener = None  # a cancelled task keeps its frame, which refers to this wait
         self._open.discard(self._end)
         try:
             await self._scope.__aexit__(kind, error, trace)
