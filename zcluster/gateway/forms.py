@@ -56,7 +56,10 @@ def read_form(content_type: str, body: bytes) -> dict[str, list[Part]]:
         _, options = parse_options_header(content_type)
         settings = {"MAX_MEMORY_FILE_SIZE": math.inf, "UPLOAD_ERROR_ON_BAD_CTE": True}
         parser = FormParser(FORM, form.on_field, form.on_file, form.on_end, options.get(b"boundary"), config=settings)
-        parser.write(body)
+        try:
+            parser.write(body)
+        finally:
+            parser.parser = None  # the inner parser keeps the last part, and refers to the outer one in a cycle
     except ValueError as error:
         raise invalid(f"the body is not a valid form: {error}") from None
     if not form.is_complete:
@@ -64,5 +67,4 @@ def read_form(content_type: str, body: bytes) -> dict[str, list[Part]]:
     fields: dict[str, list[Part]] = {}
     for name, part in form.parts:
         fields.setdefault(name, []).append(part)
-    form.parts.clear()  # the parser, which refers to itself and to the form, is freed only later
     return fields

@@ -7,7 +7,6 @@ of the token's budget before it is read. Until then, TCP holds its sender back.
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from importlib.util import find_spec
@@ -38,7 +37,6 @@ class UploadBudget:
 
     def __init__(self) -> None:
         self._used_bytes = 0
-        self._uncollected_bytes = 0
         self._turn = asyncio.Lock()
         self._freed = asyncio.Event()
 
@@ -53,15 +51,6 @@ class UploadBudget:
             detail = f"this token's other uploads have left no room for {ROOM_S:g} s; the call was not made, try again"
             raise Problem(429, "Busy", detail) from None
         self._used_bytes += size_bytes
-        if self._uncollected_bytes >= budget_bytes // 2:
-            # Cycles of the form's parser and of tracebacks keep old uploads. The collector counts objects, not bytes.
-            self._uncollected_bytes = 0
-            gc.collect()
-
-    def end(self, size_bytes: int) -> None:
-        """Give back the share of an upload that has been in memory."""
-        self._uncollected_bytes += size_bytes
-        self.give_back(size_bytes)
 
     def give_back(self, size_bytes: int) -> None:
         self._used_bytes -= size_bytes
@@ -120,7 +109,7 @@ async def receive(exchange: Exchange) -> AsyncIterator[Arguments]:
         exchange.body = b""  # a generator's events would keep the upload in memory
         arguments.args.clear()
         arguments.kwargs.clear()
-        budget.end(share)
+        budget.give_back(share)
 
 
 async def _decode(exchange: Exchange, limit: int) -> Arguments:
