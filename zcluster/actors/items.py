@@ -28,6 +28,7 @@ from zcluster.actors.connection import (
     size_of,
 )
 from zcluster.base.internals import HidesInternals
+from zcluster.base.raising import copy_error
 from zcluster.client.shield import reentered, run_users_code, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
 from zcluster.shipping import payload
@@ -228,7 +229,7 @@ class Items(Generic[T], metaclass=HidesInternals):
         if entry is None:
             return None
         if isinstance(entry, BaseException):
-            raise entry
+            raise copy_error(entry)
         try:
             value, error = run_users_code(self._decode, entry)
         except BaseException:
@@ -236,7 +237,10 @@ class Items(Generic[T], metaclass=HidesInternals):
                 inbox.put_back(entry)
             raise
         if type(entry[0]) is Reply:
-            raise StopIteration(value) if error is None else error
+            try:
+                raise StopIteration(value) if error is None else error
+            finally:
+                del error  # breaks a cycle with the traceback
         if error is not None:
             self.close()
             raise Unpicklable(f"an item of {inbox.name}() cannot be unpickled here: {error}") from error

@@ -189,6 +189,8 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
         except asyncio.CancelledError:
             link.drop(call)
             raise
+        finally:
+            del call  # breaks a cycle with the traceback of the task's exception
         return result
 
     async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
@@ -207,6 +209,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
                 if failure is not None:
                     raise failure
         finally:
+            failure = None  # breaks a cycle with the traceback
             running.end()
 
 

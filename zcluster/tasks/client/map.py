@@ -379,6 +379,7 @@ class Map:
             running = True
             raise
         finally:
+            failure = None  # breaks a cycle with the traceback
             self.end(running)
 
     def next_chunk(self) -> Chunk | None:
