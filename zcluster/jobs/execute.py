@@ -229,6 +229,7 @@ class JobTask:
             finally:
                 current.reset(token)
                 self._finish_output(run)
+                journal.release()
         finally:
             self._clear_mark(mark)
             if self._directory:
@@ -273,11 +274,14 @@ class JobTask:
                 return arguments, None
             run = Run(journal)
             current.set(run)
-            with logs.error_scope(journal), connection_care(is_async=True):
-                if (spans := tracing.active()) is None:
-                    return await self._attempt_async(journal, run, arguments)
-                with run_span(spans, journal) as span:
-                    return note_report(span, await self._attempt_async(journal, run, arguments))
+            try:
+                with logs.error_scope(journal), connection_care(is_async=True):
+                    if (spans := tracing.active()) is None:
+                        return await self._attempt_async(journal, run, arguments)
+                    with run_span(spans, journal) as span:
+                        return note_report(span, await self._attempt_async(journal, run, arguments))
+            finally:
+                journal.release()
         finally:
             self._clear_mark(mark)
 
@@ -291,6 +295,7 @@ class JobTask:
                 result = await self._await(run, arguments)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                journal.raised = error
                 raise
             return self._raised(journal, error, forks), monotonic_ns() - began
         finally:
@@ -392,6 +397,7 @@ class JobTask:
         `forks` is `liveness.forks` from before the call. If it differs, this is a child that the job has forked, and it
         exits here. A run that is being stopped raises Interrupted instead.
         """
+        journal.raised = error
         if liveness.forks != forks:
             exit_fork(error)
         if interrupt.requested:  # the run has no outcome: the job runner knows why it was stopped

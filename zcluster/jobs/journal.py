@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
+from zcluster.base.raising import drop_tracebacks
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs import records, transitions
@@ -87,6 +88,7 @@ class Journal:
         record: the claim, decoded.
         has_data: the job may have data keys.
         ending: the exception that ends this run. It counts even if the job's function swallows it.
+        raised: the exception with which the job's function has ended.
         final_error: an exception that a retry would only repeat.
         failed_children: name -> queue and id, for each child whose failure this run has raised.
         has_received: this run has called `receive`.
@@ -103,6 +105,7 @@ class Journal:
     has_received = False
     may_rerun = True
     ending: Ending | None = None
+    raised: BaseException | None = None
     timeline: Timeline | None = None
     before_wait: Callable[[], None] | None = None
     final_error: Exception | None = None
@@ -304,6 +307,24 @@ class Journal:
         if name not in self.outcomes:
             self.store_outcome(name, "halt", self.epoch.encode())
         self.end(Halt(error))
+
+    def release(self) -> None:
+        """Let go of the run's data once its outcome is known.
+
+        The parts of a workflow refer to each other, so only the garbage collector frees them. They must not keep the
+        stored results, or the function's variables in a traceback. A thread that outlives the run reads the steps anew.
+        """
+        errors = [self.raised, self.ending, self.final_error]
+        if isinstance(self.ending, Halt):
+            errors.append(self.ending.error)
+        if self.before_wait is not None:
+            errors += self.fallbacks.handled_errors()
+        for error in errors:
+            if error is not None:
+                drop_tracebacks(error)
+        self.raised = None
+        vars(self).pop("steps", None)
+        vars(self).pop("outcomes", None)
 
     def check_going(self) -> None:
         """Raise the ending again, if the job's function has gone on. A step in flight may still make inner steps."""

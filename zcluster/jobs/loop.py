@@ -535,6 +535,7 @@ class QueueLoop:
             outcome = Lost(CUT_OFF, charged=False) if future in self._cut_off else self._explain(entry, error)
         self._repeatable.pop(entry.id, None)
         self._cut_off.discard(future)
+        del future  # breaks a cycle with the traceback of its exception
         if self._alone and not isinstance(outcome, Lost | NotStarted):
             self._alone.discard(entry.id)
         self._scheduler.finished(entry.id, outcome, duration)

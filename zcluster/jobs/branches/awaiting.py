@@ -76,9 +76,10 @@ def _store_on_a_thread(call: StepCall, result: object) -> asyncio.Future[None]:
         try:
             call.store(result)
         finally:
-            call.journal.land(store)
+            call.journal.land(flight)
 
-    call.journal.in_flight.add(store)
+    flight = object()  # if `store` named itself, that cycle would keep the result
+    call.journal.in_flight.add(flight)
     storing = Context().run(asyncio.get_running_loop().run_in_executor, None, store)
     storing.add_done_callback(lambda done: done.exception())  # its task may be gone
     return storing
@@ -157,6 +158,7 @@ class _OrderedStep:
             return call.replay()
         finally:
             timeline.remove(event)
+            event.gate = event.task = None  # both lead back to this step, and that cycle would keep its data
 
     async def _execute(self) -> Any:
         timeline, call, event = self._timeline, self._call, self._event

@@ -9,6 +9,7 @@ replaced by a gate, which passes on every cancellation but those.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Coroutine
 from functools import partial
 from typing import Any
@@ -49,7 +50,7 @@ class Sheltered(CoroutineProxy):
     def __init__(self, coroutine: Coroutine[Any, Any, Any], journal: Journal, task: asyncio.Task[Any]) -> None:
         super().__init__(coroutine)
         self._journal = journal
-        self._task = task
+        self._task = weakref.proxy(task)  # a failed task's traceback leads here, and that cycle would keep its frames
 
     def send(self, value: Any) -> Any:
         return self._relay(super().send(value))
