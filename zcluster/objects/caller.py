@@ -110,7 +110,7 @@ class Caller:
     # -- calls --------------------------------------------------------------------------------------------------------
     def read(self, name: str, look: Look, arguments: Sequence[Any] = ()) -> Any:
         """Return `look(state)` for a state that includes every call that ended before this one began."""
-        return self._when_current(lambda fold: self._use(fold, fold.read, name, look, arguments)).get()
+        return self._when_current(lambda fold: self._use(fold, fold.read, name, look, arguments)).take()
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
@@ -128,7 +128,7 @@ class Caller:
         finally:
             self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome)
-        return outcome.result.get()
+        return outcome.result.take()
 
     def _prepare(self, call_id: int, method: str, arguments: bytes) -> tuple[bytes, int]:
         """Return a call's record, and the copy's offset.

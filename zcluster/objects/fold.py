@@ -138,6 +138,8 @@ class Fold:
                 result = Result(ITSELF) if result.value is self.state else detached(result, self.name, entry.method)
                 interrupts.check()
                 waiting[entry.id] = Outcome(result, cost_before, self.progress.cost)
+            else:
+                result.discard()
             self.applying = None
         elif type(entry) is Upgrade and entry.version > self.version:
             self.superseded_by = entry.version
@@ -291,6 +293,8 @@ class Fold:
             shortage = interrupts.shortage(failure)
             if shortage is not None:
                 raise shortage
+        for trial in trials:
+            trial.discard()
         if Walk().digest(self.definition.class_data()) != class_data:
             raise self._refused(
                 Diverged(

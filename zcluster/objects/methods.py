@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from zcluster.base.raising import drop_tracebacks
 from zcluster.client.shield import interruptible
 from zcluster.errors import Unpicklable
 from zcluster.objects import interrupts
@@ -20,16 +21,29 @@ Look = Callable[[Any], Any]
 """A function of the state."""
 
 
-class Result(msgspec.Struct, frozen=True):
-    """A method's return value, or its exception."""
+class Result(msgspec.Struct):
+    """A method's return value, or its exception.
+
+    The exception's traceback leads to frames that hold this result, and a page of records. So a result ends with `take`
+    or `discard`, which break that cycle.
+    """
 
     value: Any
     error: BaseException | None = None
 
-    def get(self) -> Any:
-        if self.error is not None:
+    def take(self) -> Any:
+        """Return the value, or raise the exception. Call this only once."""
+        if self.error is None:
+            return self.value
+        try:
             raise self.error
-        return self.value
+        finally:
+            self.error = None
+
+    def discard(self) -> None:
+        """Note that the exception, if there is one, will not be raised."""
+        if self.error is not None:
+            drop_tracebacks(self.error)
 
 
 def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:

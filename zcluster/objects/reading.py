@@ -69,10 +69,12 @@ class Spare:
     def catch_up(self) -> bool:
         """Apply the calls that `follow` has noted. Return False if one ends differently than in the copy."""
         behind, self._behind, self._behind_weight = self._behind, [], 0
-        return all(
-            type(run_method(self.state, call.method, *values.load(call.arguments)).error) is error_type
-            for call, error_type in behind
-        )
+        for call, error_type in behind:
+            result = run_method(self.state, call.method, *values.load(call.arguments))
+            result.discard()
+            if type(result.error) is not error_type:
+                return False
+        return True
 
     def read(self, name: str, look: Look, arguments: Sequence[Any], original: object) -> Result:
         """Run a read. `original` is the copy's state. After either of these errors, this spare is useless.

@@ -745,6 +745,8 @@ class Member:
         if cause in (Cause.HANDLER, Cause.TIMEOUT) and not (yield from self._cluster_answers()):
             cause = Cause.CLUSTER
         self._outstanding = None
+        if cause is Cause.HANDLER:
+            delivery.error = None  # its traceback leads back to the batch, and that cycle would keep the records
         counts = cause is Cause.HANDLER or (cause is Cause.TIMEOUT and partition.position.timed_out)
         outcome = "failed" if counts else "will come again, and has used no attempt"
         LOGGER.warning("%s: the batch at offset %d %s: %r", self._keys, delivery.records[0].offset, outcome, reason)
