@@ -2,7 +2,7 @@
 
 * Data that tasks write: where fork and spawn agree, zcluster gives their result.
 * Data that tasks only read, or that is assigned from outside its module: a task gives what a direct call gives.
-* There is no warning. A notice is about data that both the program and its tasks write.
+* There is no warning. If the program changes data between two tasks that write it, one notice says so.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ class Observation:
 
     role: str
     module: str
-    own: str
-    read: str
-    expected: str
+    own: str = "None"
+    read: str = "None"
+    expected: str = "None"
+    kept: str = "None"
 
 
 @dataclass(frozen=True)
@@ -103,6 +104,18 @@ def wrong_value(actual: Run, agreed: dict[int, str]) -> Failure | None:
     return None
 
 
+def changed_between_writers(actual: Run) -> set[str]:
+    """Return the modules whose written data the program has changed while a pool was open."""
+    changed = set()
+    first_views: dict[str, str] = {}
+    for seen in actual.observations:
+        if seen.role == "open":
+            first_views.clear()
+        elif seen.role == "writer" and first_views.setdefault(seen.module, seen.kept) != seen.kept:
+            changed.add(seen.module)
+    return changed
+
+
 def wrong_message(actual: Run, program: Program) -> Failure | None:
     if warning := re.search(r"Warning: .*", actual.output):
         return Failure("warning", warning.group())
@@ -113,6 +126,8 @@ def wrong_message(actual: Run, program: Program) -> Failure | None:
             return Failure("needless notice", notice)
         if count > 1:
             return Failure("repeated notice", notice)
+    if unnoticed := changed_between_writers(actual) - words("\n".join(notices)):
+        return Failure("missing notice", f"the program has changed data of {min(unnoticed)} that tasks write")
     return None
 
 

@@ -14,8 +14,9 @@ TIMEOUT_S = 60
 DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 
 
-def record(role, module="", own=None, read=None, expected=None):
-    observation = {"role": role, "module": module, "own": repr(own), "read": repr(read), "expected": repr(expected)}
+def record(role, module="", own=None, read=None, expected=None, kept=None):
+    values = {"own": own, "read": read, "expected": expected, "kept": kept}
+    observation = {"role": role, "module": module} | {name: repr(value) for name, value in values.items()}
     with open(os.path.join(DIRECTORY, "observations"), "a") as observations:
         print(json.dumps(observation), file=observations)
 
@@ -34,13 +35,17 @@ def pool(opener, **options):
 
 
 class Call:
-    """A submit or a map. `expected` is what its tasks should read of the data that follows the program."""
+    """A submit or a map, with the program's view at that moment.
 
-    def __init__(self, role, module, pending, expected):
+    `expected` is its view of the data that tasks only read, and `kept` that of the data that they write.
+    """
+
+    def __init__(self, role, module, pending, expected, kept=None):
         self.role = role
         self.module = module
         self.pending = pending
         self.expected = expected
+        self.kept = kept
 
     def result(self):
         """Wait, record, and return the numbers that the tasks have handed back."""
@@ -48,7 +53,7 @@ class Call:
         handed_back = []
         for result in results:
             own, read = (None, result) if self.role == "follower" else result
-            record(self.role, self.module, own, read, self.expected)
+            record(self.role, self.module, own, read, self.expected, self.kept)
             handed_back += own or []
         return handed_back
 

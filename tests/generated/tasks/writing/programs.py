@@ -180,7 +180,8 @@ class Generator:
             pending = f"{pool}.map({first}, {', '.join(columns)})"
         else:
             pending = f"{pool}.submit({task}, {number})"
-        call = f'observed.{role}("{module.name}", {pending}, {module.name}.setting())'
+        kept = f", {module.name}.noted()" if module.sort == "written" else ""
+        call = f'observed.{role}("{module.name}", {pending}, {module.name}.setting(){kept})'
         if not is_queued and module.sort == "written" and self.happens("hand-back", 0.25):
             return Step("hand-back", (f"{module.name}.merge({call}.result())",))
         return Step("task", (awaited(call, is_queued),))

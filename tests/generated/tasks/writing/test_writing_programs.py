@@ -47,7 +47,7 @@ def test_a_difference_from_the_standard_pool_is_found_and_its_program_shrunk():
 
 
 def run_with(*roles_and_values):
-    return Run([Observation(role, "audit", own, "", "") for role, own in roles_and_values], 0, "")
+    return Run([Observation(role, "audit", own) for role, own in roles_and_values], 0, "")
 
 
 def test_only_values_on_which_fork_and_spawn_agree_are_judged():
@@ -65,12 +65,14 @@ def test_data_that_a_task_reads_before_any_writes_it_is_not_judged():
     ("output", "symptom"),
     [
         ("zcluster: tasks write audit.lines\n", None),
+        ("", "missing notice"),
         ("zcluster: tasks write audit.lines\n" * 2, "repeated notice"),
         ("zcluster: tasks write memo.known\n", "needless notice"),
         ("main.py:1: RuntimeWarning: tasks write audit.lines\n", "warning"),
     ],
 )
-def test_only_data_that_both_sides_write_may_have_a_notice(output, symptom):
+def test_data_that_both_sides_write_must_have_the_only_notice(output, symptom):
     program = Program([Module("audit", "written", is_silent=False), Module("memo", "idiom")])
-    failure = wrong_message(Run([], 0, output), program)
+    writers = [Observation("writer", "audit", kept=kept) for kept in ("[]", "[1]")]
+    failure = wrong_message(Run(writers, 0, output), program)
     assert (failure and failure.symptom) == symptom
