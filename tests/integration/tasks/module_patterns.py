@@ -253,6 +253,17 @@ OF_EACH_PROCESS = {
         def task(n): step(n); return len(_events.mine())
         """
     ),
+    "process_id_of_the_import": Pattern(
+        """
+        import os
+        _pid, _session = os.getpid(), None
+        def session(n):
+            global _pid, _session
+            if _session is None or os.getpid() != _pid: _pid, _session = os.getpid(), [n]
+            return _session
+        step = task = session
+        """
+    ),
     "library_object": Pattern(
         """
         import json
@@ -368,6 +379,15 @@ OF_THE_PROGRAM = {
             global level
             level = n + 10
         def task(n): before = level; step(-10); return before
+    """,
+    "written_only_in_the_main_process": """
+        import os
+        _main, _rates = int(os.environ.setdefault("MAIN_OF_MODULE", str(os.getpid()))), {"rate": 0}
+        def configure(n):
+            if os.getpid() != _main or n is None: return
+            _rates["rate"] = n
+        step = configure
+        def task(n): configure(None); return _rates["rate"]
     """,
     "derived_field": """
         class Model:

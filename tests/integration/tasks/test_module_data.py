@@ -343,3 +343,17 @@ def test_a_failed_search_gives_a_notice_and_the_data_follows(tmp_path):
         assert ["KeyError('odd')" in notice for notice in notices()] == [True, True]
     """
     check(tmp_path, text, shop=COUNTING)
+
+
+def test_a_session_from_before_the_pool_does_not_pass_the_check_of_the_process_id(tmp_path):
+    text = "import shop; shop.step('program'); assert run(shop.task, 'task') == ['task']"
+    check(tmp_path, text, shop=OF_EACH_PROCESS["process_id_of_the_import"].source)
+
+
+def test_a_script_that_names_one_field_leaves_the_others_to_each_process(tmp_path):
+    text = """
+        import shop
+        run(shop.task, 0); shop.step(1); shop._state.rate = 5
+        assert run(shop.task, 1) == (2, 5)
+    """
+    check(tmp_path, text, shop=OF_BOTH["fields"].source)

@@ -317,11 +317,11 @@ _wrapper = None
 def wrapper(x):
     global _wrapper
     if _wrapper is None:
-        _wrapper = textwrap.TextWrapper(width=x)
+        _wrapper = json.JSONEncoder(indent=x)
     return _wrapper
 
 def work(x):
-    return [wrapper(x).width], setting()""",
+    return [wrapper(x).indent], setting()""",
         ("wrapper({})",),
     ),
     "instance-list": Idiom(

@@ -22,7 +22,7 @@ SORTS = {"written": 10, "idiom": 4, "read": 2, "named": 2}
 """The weights of the sorts of modules. Tasks write the data of a `named` one too, but it is assigned from outside."""
 LIBRARIES = (
     *("array", "bisect", "collections", "contextlib", "copy", "dataclasses", "functools", "heapq", "itertools", "os"),
-    *("textwrap", "threading", "types"),
+    *("json", "threading", "types"),
 )
 NAMES = ("lines", "_lines", "counts", "_counts", "items", "_pending")
 """They are few, so that a name often means written data in one module and something else in another."""
@@ -91,6 +91,8 @@ class ModuleWriter:
         module = self.module
         names = self.random.sample(NAMES, 2)
         home = "global" if self.random.random() < 0.35 else self.choose(HOMES)
+        if module.sort == "named" and HOMES[home].owner != "State":
+            home = "global"  # In a field, tasks see the changes of both sides.
         if module.sort in ("written", "named"):
             module.written = self.draw_data(names[0], home, "note", "noted", "take")
             self.functions += [WORK[self.choose(WORK)], PEEK, MERGE]
@@ -151,7 +153,9 @@ class ModuleWriter:
         home = HOMES[data.home]
         accesses = ["direct"] if rebinds(body) else ["direct", "alias", "getter", "parameter"]
         accesses += ["owner-parameter", "owner-getter"] if home.owner else []
-        accesses += ["method", "method", "bound-method"] if home.receiver else []
+        accesses += ["method", "method"] if home.receiver else []
+        if home.receiver and "." not in home.owner:  # The method of an inner object would get a copy of it.
+            accesses.append("bound-method")
         access = self.choose(accesses)
         lines = [body.format(data.path)]
         if access == "direct" and rebinds(body) and not home.owner:

@@ -104,7 +104,8 @@ class Generator:
         opener = self.random.choice(["Executor", "Executor", "connect"])
         arguments = f'"{opener}"'
         first = self.modules[0]
-        if opener == "Executor" and first.sort == "written" and self.happens("initializer", 0.1):
+        has_named = any(module.sort == "named" for module in self.modules)  # An initializer makes tasks' changes win.
+        if opener == "Executor" and first.sort == "written" and not has_named and self.happens("initializer", 0.1):
             arguments += f", initializer={first.name}.note, initargs=({next(self.numbers)},)"
         if opener == "connect" or self.random.random() < 0.5:
             return Step("open", (f"with observed.pool({arguments}) as {pool}:",), inner)

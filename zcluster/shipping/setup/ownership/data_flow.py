@@ -52,7 +52,8 @@ class Use(enum.Enum):
     MEMO = enum.auto()  # stores a result under a key that it has looked up
     ASSIGN = enum.auto()  # assigns an attribute or a constant key, or rearranges a collection
     FIRST_USE = enum.auto()  # any write under a condition such as `if table is None`, which it makes false
-    NEW_PROCESS = enum.auto()  # any write under a condition on `getpid()`
+    NOTE_PROCESS = enum.auto()  # assigns a result of `getpid()`
+    NEW_PROCESS = enum.auto()  # any write beside that, under a condition on `getpid()`
     ACT = enum.auto()  # gives the data to a library in a call whose result is dropped
     LEND = enum.auto()  # hands the data to code that the search does not follow
 
@@ -333,7 +334,7 @@ class _Scope:
         filled = [write for write in writes if write.use not in (Use.REMOVE, Use.LEND, Use.ACT) or not write.target]
         written = {write.trail for write in filled}
         is_numbering = any(not written.isdisjoint(self._sources.get(trail, ())) for trail in missing)
-        if has_kind(condition, Kind.PROCESS_ID):
+        if has_kind(condition, Kind.PROCESS_ID) and any(write.use is Use.NOTE_PROCESS for write in writes):
             use = Use.NEW_PROCESS
         elif written & missing or is_numbering:  # as in `if word not in ids: ids[word] = len(ids)`
             use = Use.FIRST_USE
@@ -514,7 +515,9 @@ class _Scope:
             return
         if use is None:
             is_reset = trail in self._read and any(one.kind in (Kind.ZERO, Kind.GROUP, Kind.INSTANCE) for one in values)
-            if any(one.kind is Kind.COMPUTED and one.trail == trail for one in values):
+            if has_kind(values, Kind.PROCESS_ID):
+                use = Use.NOTE_PROCESS
+            elif any(one.kind is Kind.COMPUTED and one.trail == trail for one in values):
                 use = Use.ADD
             else:
                 use = Use.REMOVE if is_reset or has_kind(values, Kind.EMPTY) else Use.ASSIGN
@@ -868,32 +871,52 @@ def parse_cell(text: str) -> list[ast.stmt]:
         return []
 
 
-def names_of_data(body: list[ast.stmt]) -> dict[str, set[script.DottedName]]:
-    """Return the attributes and imported names that some statements use other than by calling them.
+class Mention(NamedTuple):
+    """One use of an attribute's name.
 
-    Each comes with the dotted names of its owners, of which an empty one stands for any object.
-    Strings count where they name an attribute: `patch("m.name")`, `getattr(m, "name")`, `vars(m)["name"]`.
+    Attributes:
+        owner: a dotted name, or nothing for any object.
+        is_imported: `owner` begins with the name of a module, and not with a global.
+        is_on_the_way: only another attribute is taken from it, as from `state` in `audit.state.limit`.
     """
+
+    owner: script.DottedName = ()
+    is_imported: bool = False
+    is_on_the_way: bool = False
+
+
+def mentions_of_data(body: list[ast.stmt]) -> dict[str, set[Mention]]:
+    """Return the attributes and imported names that some statements use other than by calling them."""
     nodes = [node for statement in body for node in ast.walk(statement)]
     called = {node.func for node in nodes if isinstance(node, ast.Call)}
+    passed = {node.value for node in nodes if isinstance(node, ast.Attribute) and node not in called}
     has_star = any(isinstance(node, ast.alias) and node.name == "*" for node in nodes)
     variables = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
     variables.update(node.arg for node in nodes if isinstance(node, ast.arg))
-    owners: dict[str, set[script.DottedName]] = collections.defaultdict(set)
+    mentions: dict[str, set[Mention]] = collections.defaultdict(set)
     for node in nodes:
-        texts: list[str | None] = []
-        match node:
-            case ast.Attribute(owner, name) if node not in called:
-                path = script.path_of(owner)
-                owners[name].add(() if variables.intersection(path[:1]) else path)
-            case ast.ImportFrom(_, aliases):
-                texts = [alias.name for alias in aliases]
-            case ast.Name(name) if has_star and node not in called:
-                texts = [name]
-            case ast.Subscript(ast.Call(ast.Name("vars")) | ast.Attribute(_, "__dict__"), key):
-                texts = [_text_of(key)]
-            case ast.Call(function, arguments, keywords) if not _NAMERS.isdisjoint(script.path_of(function)):
-                texts = [*map(_text_of, arguments), *(keyword.arg for keyword in keywords)]
-        for text in filter(None, texts):
-            owners[text.rpartition(".")[2]].add(())
-    return dict(owners)
+        if isinstance(node, ast.Name) and has_star and node not in called:
+            mentions[node.id].add(Mention())
+        for name, mention in _mentions_in(node, node in passed) if node not in called else ():
+            is_variable = not mention.is_imported and variables.intersection(mention.owner[:1])
+            mentions[name].add(mention._replace(owner=()) if is_variable else mention)
+    return dict(mentions)
+
+
+def _mentions_in(node: ast.AST, is_on_the_way: bool) -> Iterator[tuple[str, Mention]]:
+    """Strings count where they name an attribute: `patch("m.name")`, `getattr(m, "name")`, `vars(m)["name"]`."""
+    match node:
+        case ast.Attribute(owner, name):
+            yield name, Mention(script.path_of(owner), is_on_the_way=is_on_the_way)
+        case ast.ImportFrom(module, aliases, level):
+            path = tuple(module.split(".")) if module and not level else ()
+            yield from ((alias.name, Mention(path, True)) for alias in aliases)
+        case ast.Subscript(ast.Call(ast.Name("vars"), [owner]) | ast.Attribute(owner, "__dict__"), key):
+            yield _text_of(key) or "", Mention(script.path_of(owner))
+        case ast.Call(function, [first, *rest], keywords) if not _NAMERS.isdisjoint(script.path_of(function)):
+            dotted = tuple((_text_of(first) or "").split("."))
+            for length in range(1, len(dotted)):
+                yield dotted[length], Mention(dotted[:length], True, length < len(dotted) - 1)
+            mention = Mention(dotted, True) if _text_of(first) else Mention(script.path_of(first))
+            for text in [*map(_text_of, rest[:1]), *(keyword.arg for keyword in keywords)]:
+                yield text or "", mention

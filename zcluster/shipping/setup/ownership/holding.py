@@ -117,12 +117,19 @@ class Holding:
         if any(slot.doubt for slot in entry.slots.values()) and self._judge(entry, path).own.get(()) is False:
             entry.slots = {inner: slot._replace(doubt="") for inner, slot in entry.slots.items()}
         settled: list[Part] = []
-        if path in self._starts and _is_code(entry.value):
+        if self._may_stand_beside_process_id(entry) and self._judge(entry, path).checks_process:
+            self._starts[path] = Start({})
+            self._hold(entry, False)
+        elif path in self._starts and _is_code(entry.value):
             self._review_function(entry)
         elif path in self._starts and _content(entry.slots, path) is not None:
             settled = self._review_data(entry)
         if path not in self.held:
             self._compare_less(entry, settled)
+
+    def _may_stand_beside_process_id(self, entry: Entry) -> bool:
+        """Return whether the module notes a process id at its import. A runner has its own, so a copy would pass."""
+        return bool(self.own.per_process) and not _is_code(entry.value) and bool(self.own.functions_naming({"getpid"}))
 
     def _subject(self, path: SlotPath) -> Subject:
         owner: Any = value_at(self.own.module, path[:-1])

@@ -16,28 +16,35 @@ from zcluster.shipping import script
 from zcluster.shipping.globals.changes import ChangeDetector
 from zcluster.shipping.pickling.bytecode import names_in
 from zcluster.shipping.pickling.value_types import ABSENT
-from zcluster.shipping.script import DottedName
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import places
-from zcluster.shipping.setup.ownership.data_flow import names_of_data
+from zcluster.shipping.setup.ownership.data_flow import Mention, mentions_of_data
 from zcluster.shipping.setup.ownership.places import Kind, Value
 
 _names: Final[weakref.WeakKeyDictionary[OwnModule, set[str]]] = weakref.WeakKeyDictionary()
 _unreached: Final[dict[str, OwnModule]] = {}
-_owners: Final[weakref.WeakKeyDictionary[script.Script, dict[str, set[DottedName]]]] = weakref.WeakKeyDictionary()
+_mentions: Final[weakref.WeakKeyDictionary[script.Script, dict[str, set[Mention]]]] = weakref.WeakKeyDictionary()
 
 
-def is_named_by_script(name: str, is_same: Callable[[Value], bool]) -> bool:
-    """Return whether the script uses an attribute of this name. `is_same` decides if it is known which one that is."""
+def is_named_by_script(name: str, is_same: Callable[[Value], bool], *, or_a_field: bool = True) -> bool:
+    """Return whether the script uses an attribute of this name.
+
+    Args:
+        is_same: decides, if it is known which attribute the script means.
+        or_a_field: it also counts if the script only takes another attribute from it.
+    """
     source = script.current()
-    if source not in _owners:
-        _owners[source] = names_of_data(source.body)
-    for path in _owners[source].get(name, ()):
-        value = places.variable(script.namespace(), path[0]) if path else Value(Kind.OBJECT)
+    if source not in _mentions:
+        _mentions[source] = mentions_of_data(source.body)
+    for mention in _mentions[source].get(name, ()):
+        value, path = Value(Kind.OBJECT), mention.owner
+        if path:
+            value = places.variable(sys.modules if mention.is_imported else script.namespace(), path[0])
         for step in path[1:]:
             value = places.attribute(value, step) if _is_known(value) else value
-        if not _is_known(value) or is_same(places.attribute(value, name)):
+        is_meant = not _is_known(value) or is_same(places.attribute(value, name))
+        if is_meant and (or_a_field or not mention.is_on_the_way):
             return True
     return False
 

@@ -65,8 +65,9 @@ class Subject(NamedTuple):
         """Return whether an expression stands for the value or for something in it."""
         return self.part_at(value.trail, id(value.thing)) is not None
 
-    def is_named(self, name: str) -> bool:
-        return outside.is_named_by_script(name, self.is_at) or outside.is_named_without_script(name)
+    def is_named(self, name: str, *, or_a_field: bool) -> bool:
+        is_in_script = outside.is_named_by_script(name, self.is_at, or_a_field=or_a_field)
+        return is_in_script or outside.is_named_without_script(name)
 
     def is_reached_by(self, value: Value) -> bool:
         is_object = value.kind is Kind.OBJECT and type(value.thing) not in PLAIN
@@ -79,6 +80,7 @@ class Verdict(NamedTuple):
     Attributes:
         own: for each of them, whether the program's change deserves a notice.
         is_made_by_tasks: tasks make the value if there is none.
+        checks_process: they make it again in each process, so they must not get a copy.
         assigned: the other fields that tasks write.
         decisive: the names of the fields whose change by the program makes those void.
         is_reset_by_others: other code writes them too, as `fit` resets a cache. Then all that tasks name is decisive.
@@ -86,6 +88,7 @@ class Verdict(NamedTuple):
 
     own: dict[Part, bool]
     is_made_by_tasks: bool = False
+    checks_process: bool = False
     assigned: frozenset[Part] = frozenset()
     decisive: frozenset[str] = frozenset()
     is_reset_by_others: bool = False
@@ -120,7 +123,7 @@ class Rules:
 
     def judge(self, subject: Subject) -> Verdict:
         """Return the verdict. A part that belongs to each process stays so, unless it is named later."""
-        if outside.is_named_by_script(subject.name, subject.is_at):
+        if outside.is_named_by_script(subject.name, subject.is_at, or_a_field=False):
             return FOLLOWS
         finding = self._findings.setdefault((subject.own, subject.path), _Finding(type(subject.value)))
         if finding.kind is not type(subject.value) and () not in finding.verdict.own:
@@ -162,10 +165,13 @@ class Rules:
         is_scripts_object = type(subject.value) not in PLAIN and self._variables.name_of(subject.value) is not None
         if is_scripts_object or outside.is_test(subject.own) or _is_typed_in(subject):
             return FOLLOWS
-        if any(map(subject.is_named, _names_of(subject))):
+        if any(subject.is_named(name, or_a_field=() in verdict.own) for name in _names_of(subject)):
             return FOLLOWS
-        named = {name for part in verdict.own for name in part if name and subject.is_named(name)}
-        return verdict._replace(own={part: notice for part, notice in verdict.own.items() if named.isdisjoint(part)})
+        own = dict(verdict.own)
+        for part in verdict.own:
+            if any(name and subject.is_named(name, or_a_field=name == part[-1]) for name in part):
+                del own[part]
+        return verdict._replace(own=own)
 
     def constant_parts(self, subject: Subject, candidates: Collection[Part]) -> list[Part]:
         """Return those of the parts that no code is seen to change, and that no cell or test names."""
@@ -223,7 +229,8 @@ class _Trial:
         resetting = {write.origin for part in assigned for write in self._other_writes(part)}
         reset = [part for part, write in self._of_program if part and write.origin in resetting] if resetting else []
         decisive = frozenset(str(part[-1]) for part in (*assigned, *reset))
-        return Verdict(own, is_made, assigned, decisive, bool(resetting))
+        checks_process = () in own and Use.NEW_PROCESS in self._uses(())
+        return Verdict(own, is_made, checks_process, assigned, decisive, bool(resetting))
 
     def _uses(self, part: Part) -> set[Use]:
         return {write.use for write in self._writes.get(part, ())}
