@@ -7,6 +7,7 @@ keep theirs in an outcome.
 from __future__ import annotations
 
 import time
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,6 +16,17 @@ from zcluster.jobs.journal import Journal
 from zcluster.jobs.records import Wait
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.values import decode_plain
+
+AWAITED: Final = "deadline"
+"""The kind of the outcome that an awaited sleep stores when it begins."""
+DISPLACED: Final = "displaced"
+
+
+class Span(NamedTuple):
+    """Two times of day, in nanoseconds."""
+
+    start: int
+    end: int
 
 
 def _outcome_name(wait: Wait) -> str:
@@ -51,16 +63,31 @@ def of(journal: Journal, wait: Wait, duration: int) -> int:
     return time.time_ns() + duration
 
 
-def keep(journal: Journal, wait: Wait, deadline: int) -> None:
+def is_awaited(journal: Journal, wait: Wait) -> bool:
+    """Return whether a wait is that of an awaited sleep, beside which branches and timers go on."""
+    kept = journal.outcomes.get(_outcome_name(wait))
+    return not wait.signal and kept is not None and (kept.kind == AWAITED or bool(wait.deadline))
+
+
+def awaited_sleeps(journal: Journal) -> dict[str, Span]:
+    """Return the start and the deadline of each awaited sleep that an earlier run has begun, by name."""
+    sleeps = {}
+    for name, outcome in journal.outcomes.items():
+        if outcome.kind == AWAITED:
+            sleeps[name.split(" ", 3)[3]] = Span(outcome.at, decode_plain(outcome.value))
+    return sleeps
+
+
+def keep(journal: Journal, wait: Wait, deadline: int, kind: str = AWAITED) -> None:
     if deadline != NEVER and _outcome_name(wait) not in journal.outcomes:
-        journal.store_outcome(_outcome_name(wait), "deadline", records.encode(deadline))
+        journal.store_outcome(_outcome_name(wait), kind, records.encode(deadline))
 
 
 def keep_displaced(journal: Journal) -> None:
     """Before another wait takes its place in the record, keep the deadline of one that this run has not come to."""
     latest = journal.record.wait
     if latest is not None and place_of(latest) not in journal.places:
-        keep(journal, latest, _deadline(latest))
+        keep(journal, latest, _deadline(latest), DISPLACED)
 
 
 def remaining_wait(journal: Journal, wait: Wait, duration: int | None, interval: int) -> Wait | None:

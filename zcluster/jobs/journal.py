@@ -86,6 +86,7 @@ class Journal:
     Attributes:
         record: the claim, decoded.
         has_data: the job may have data keys.
+        early_kinds: the kinds of the steps and outcomes that have the form of release 0.5.0. `load` finds them.
         ending: the exception that ends this run. It counts even if the job's function swallows it.
         final_error: an exception that a retry would only repeat.
         failed_children: name -> queue and id, for each child whose failure this run has raised.
@@ -100,6 +101,7 @@ class Journal:
 
     fallbacks: Fallbacks
     has_data = False
+    early_kinds: frozenset[str] = frozenset()
     has_received = False
     may_rerun = True
     ending: Ending | None = None
@@ -183,7 +185,12 @@ class Journal:
 
     def _list(self, prefix: str) -> dict[str, StepRecord]:
         listing = patiently(lambda: self.connect().kv.list(prefix))
-        return {key[len(prefix) :]: records.STEP.read(key, value) for key, value in listing.items()}
+        found = {}
+        for key, value in listing.items():
+            step = found[key[len(prefix) :]] = records.STEP.read(key, value)
+            if records.is_early_step(value):
+                self.early_kinds |= {step.kind}
+        return found
 
     def check_claim(self) -> None:
         """Raise Replaced unless the job's record is still the claim of this run."""

@@ -386,6 +386,11 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
     began: int = 0
 
 
+def is_early_step(value: bytes) -> bool:
+    """Return whether an encoded StepRecord has the form of release 0.5.0 and earlier ones, without `began`."""
+    return value.startswith(b"\x94")  # MessagePack's header of an array with four items
+
+
 R = TypeVar("R", bound=msgspec.Struct)
 encode: Final = msgspec.msgpack.Encoder().encode
 

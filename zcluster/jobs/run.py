@@ -470,8 +470,8 @@ class Run:
         journal, place = self._journal, deadlines.place_of(wait)
         journal.places.add(place)
         journal.flush_history()
-        if journal.timeline is not None and journal.timeline.is_in_body():
-            journal.timeline.reach(place)
+        if journal.timeline is not None:
+            journal.timeline.reach_blocking_wait(place)
 
     def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
         """End the run in order to wait, unless the time of this wait is over. See `deadlines.remaining_wait`."""
@@ -482,10 +482,13 @@ class Run:
         timeline = journal.timeline
         if timeline is not None:
             timeline.refuse_late_wait()
-        if timeline is not None and wait.signal and timeline.has_timeouts():
-            LOGGER.warning("no timeout of asyncio can end the wait for %r; use that call's own `timeout`", wait.step)
-        if timeline is not None and timeline.is_in_body():
-            timeline.leave(deadlines.place_of(wait))
+            timeline.begin_blocking_wait(deadlines.place_of(wait))
+        if timeline is not None and timeline.has_timeouts():
+            LOGGER.warning(
+                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s",
+                wait.step,
+                "use that call's own `timeout`" if wait.signal else "await the sleep, outside any step",
+            )
         journal.suspend(remaining)
 
     def _before_wait(self) -> None:

@@ -13,6 +13,7 @@ Timeouts, semaphores, queues and task groups need no code here. They do the same
     loop       the event loop, which reports the body's tasks, timers and threads; `on_uvloop` adapts uvloop to it
     events     an event and its states; `timers` has the body's timers
     history    the stored order
+    pauses     the waits during which timers stand still; `origin` finds the workflows in which all waits are such
     timeline   the body's pending tasks, events and timers
     turns      choosing the next event, suspending the run, and winding it down
     awaiting   the body's side: awaiting a step, a sleep or a thread

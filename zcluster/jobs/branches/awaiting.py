@@ -142,6 +142,8 @@ class _OrderedStep:
         entry = timeline.history.by_name.get(event.name)
         if (entry is not None and entry.is_cancelled) or _cut_after(call) is not None:
             event.state = State.CUT
+        cut = call.journal.outcomes.get(_cut_name(call))
+        event.ended_at = cut.at if cut else call.ended_at() or 0
         timeline.add(event)
         try:
             if event.state is State.HELD:

@@ -33,6 +33,7 @@ class Event:
         storing: the write of the step's result, which its turn has to wait for.
         wait: for a sleep, its name and deadline.
         when: that deadline on the loop's clock.
+        ended_at: for a step, the time at which an earlier run has stored its end or its cancellation.
         is_served: the workflow has already waited for this sleep, before it was known to have company.
     """
 
@@ -44,6 +45,7 @@ class Event:
     storing: asyncio.Future[None] | None = None
     wait: Wait | None = None
     when: float = 0.0
+    ended_at: int = 0
     is_served: bool = False
 
     def is_ready(self) -> bool:

@@ -9,13 +9,14 @@ crash loses has had no consequence. A step that is stored but has no entry count
 from __future__ import annotations
 
 import threading
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from zcluster.jobs import records
 from zcluster.jobs.journal import Journal
 
+NO_TIMER: Final = "no timer"
 _PAGE_OVERHEAD_BYTES: Final = 16 + records.STEP_HEADER_BYTES
 
 
@@ -42,6 +43,7 @@ class Deadline(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """A timer was pending when a run was suspended.
 
     Attributes:
+        name: that of the timer, or NO_TIMER for an item that only shows when a wait was called.
         place: identifies the point of the suspension.
         number: counts the pending timers with this name, from 0.
     """
@@ -58,6 +60,13 @@ class Reached(msgspec.Struct, frozen=True, array_like=True, tag=3):
     name: str
 
 
+class StoredDeadline(NamedTuple):
+    """The time of a Deadline, and the time at which its page was written."""
+
+    at: int
+    written_at: int
+
+
 Item = Entry | Begun | Deadline | Reached
 Page = list[Item]
 _decode_page: Final = msgspec.msgpack.Decoder(Page).decode
@@ -70,7 +79,8 @@ class History:
         position: the number of entries that this run has passed.
         last_call: the latest call of earlier runs after their last entry, until this run has come to it.
         by_name: the entries other than those of timers.
-        deadlines: place -> the name and number of a timer -> its deadline.
+        deadlines: place -> the name and number of a timer -> the deadline that an earlier run has stored.
+        left_at: place -> the time at which an earlier run has first stored a Deadline there.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -84,13 +94,18 @@ class History:
         self.position = 0
         self.by_name: dict[str, Entry] = {}
         self.begun: set[str] = set()
-        self.deadlines: dict[str, dict[tuple[str, int], int]] = {}
+        self.deadlines: dict[str, dict[tuple[str, int], StoredDeadline]] = {}
+        self.left_at: dict[str, int] = {}
         while page := journal.outcomes.get(self._next_page()):
             self._pages += 1
             for item in _decode_page(page.value):
                 self._index(item)
                 if isinstance(item, Reached):
                     self.last_call = item.name
+                elif isinstance(item, Deadline):
+                    at_place = self.deadlines.setdefault(item.place, {})
+                    at_place[item.name, item.number] = StoredDeadline(item.at, page.at)
+                    self.left_at.setdefault(item.place, page.at)
 
     def _next_page(self) -> str:
         return f"history {self._journal.epoch} {self._pages}"
@@ -98,8 +113,6 @@ class History:
     def _index(self, item: Item) -> None:
         if isinstance(item, Begun):
             self.begun.add(item.name)
-        elif isinstance(item, Deadline):
-            self.deadlines.setdefault(item.place, {})[item.name, item.number] = item.at
         elif isinstance(item, Entry):
             self.last_call = ""
             self._entries.append(item)

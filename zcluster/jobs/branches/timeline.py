@@ -11,14 +11,17 @@ import heapq
 import inspect
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
+from zcluster.jobs.branches import origin
 from zcluster.jobs.branches.events import Event, State
-from zcluster.jobs.branches.history import Begun, History, Reached
+from zcluster.jobs.branches.history import NO_TIMER, Begun, Deadline, History, Reached
+from zcluster.jobs.branches.pauses import Pauses
 from zcluster.jobs.branches.timers import Timer, Timers, package_of
+from zcluster.jobs.deadlines import Span, is_awaited, place_of
 from zcluster.jobs.journal import Journal, enclosing_step
 
 if TYPE_CHECKING:
@@ -45,11 +48,13 @@ class Timeline:
         is_stirred: a callback of the body has been scheduled since `Turns` last looked.
         is_timing_out: the run is ending, but the current turn is a timer's, whose cancellation may reach a step.
         is_finishing: the job's function has ended, so no further step begins.
+        has_untimed_waits: each run gives the timers their whole delay, and none ends a sleep; see `origin`.
         caught_up: is set once no stored event is left that could cancel a step.
         active_at: when a step or sleep last began or ended.
     """
 
     history: History
+    pauses: Pauses
     unawaited: WeakSet[Any]
     caught_up: threading.Event
     turns: Turns | None = None
@@ -59,6 +64,8 @@ class Timeline:
     is_finishing = False
     is_closed = False
     has_branched = False
+    has_untimed_waits = False
+    _reached = 0
     _was_alone = True
     active_at = 0.0
 
@@ -90,6 +97,7 @@ class Timeline:
         with self._activation:
             if self.turns is None:
                 self.history = History(self.journal)
+                self._prepare_timers()
                 self.unawaited = WeakSet()
                 self.caught_up = threading.Event()
                 if self.is_closed or not (self.journal.steps or self.journal.outcomes):
@@ -99,6 +107,20 @@ class Timeline:
             self.durable_tasks.add(asyncio.current_task())
             self.note_activity()
             self.wait_for_dropped()
+
+    def _prepare_timers(self) -> None:
+        """Find out what the suspension before this run means for the timers."""
+        journal, wait = self.journal, self.journal.record.wait
+        self.has_untimed_waits = origin.has_untimed_waits(journal, self.is_in_body() and bool(self.timers.pending))
+        if self.has_untimed_waits:
+            self.history.deadlines.clear()  # release 0.6.0 may have stored some
+        if not self.history.deadlines:
+            return
+        self.pauses = Pauses(journal)
+        if wait is not None and not is_awaited(journal, wait):
+            self.pauses.store_latest(self.history.left_at.get(place_of(wait)))
+        elif wait is not None and wait.expired:
+            self._reached = wait.until
 
     def wait_for_dropped(self) -> None:
         while self.dropped:
@@ -267,15 +289,59 @@ class Timeline:
     # -- waits that block the whole body ------------------------------------------------------------------------------
     def reach(self, place: str) -> None:
         """Note a point at which an earlier run may have been suspended."""
-        wait = self.journal.record.wait
-        self.timers.restore(self.history, place, wait.until if wait is not None and wait.expired else 0)
+        if deadlines := self.history.deadlines.pop(place, None):
+            for timer in self.timers.restore(deadlines):
+                self.timers.resume(timer, self.pauses, self._reached)
+
+    def reach_blocking_wait(self, place: str) -> None:
+        """Note a wait that no timer can end, on any thread."""
+        if threading.get_ident() != self._thread or self.is_closed:
+            return
+        if self.is_in_body():
+            self.reach(place)
+        restored = [timer for timer in self.timers.pending.values() if timer.restored is not None]
+        if restored and self.pauses.spans:
+            self._count_in_other_branches(restored)
+
+    def _count_in_other_branches(self, timers: list[Timer]) -> None:
+        """Let the timers of other branches count while their own sleeps and steps go on, which they can still end."""
+        blocked = set(self._lineage(asyncio.current_task()))
+        spans: dict[asyncio.Task[Any] | None, set[Span]] = {}
+        for event in self.events.values():
+            kind, _, name = event.name.partition(" ")
+            span = self.pauses.sleeps.get(name) if kind == "sleep" else Span(0, event.ended_at)
+            for task in self._lineage(event.task):
+                is_unblocked = task not in blocked or (task is event.task and task is not asyncio.current_task())
+                if span is not None and is_unblocked:
+                    spans.setdefault(task, set()).add(span)
+        for timer in timers:
+            if added := spans.get(timer.task, set()) - timer.counted:
+                timer.counted |= added
+                self.timers.resume(timer, self.pauses, self._reached)
+
+    def _lineage(self, task: asyncio.Task[Any] | None) -> Iterator[asyncio.Task[Any]]:
+        """Yield a task, the task that has created it, and so on."""
+        while task is not None:
+            yield task
+            task = self.branches.get(task)
 
     def refuse_late_wait(self) -> None:
         """Keep a branch that has outlived the job's function from suspending the job."""
         if self.is_finishing and (threading.get_ident() != self._thread or asyncio.current_task() in self.branches):
             raise asyncio.CancelledError
 
+    def begin_blocking_wait(self, place: str) -> None:
+        """Like `leave`, for a wait that no timer can end. Any thread may call this."""
+        has_timers = bool(self.timers.pending) and not self.has_untimed_waits and not self.is_closed
+        if has_timers and self.journal.in_flight and place not in self.history.left_at:
+            self.history.add(Deadline(NO_TIMER, place, 0, 0))  # the pause begins now, and not when the steps end
+        if self.is_in_body():
+            self.leave(place)
+        else:
+            self.history.flush()
+
     def leave(self, place: str) -> None:
         """Store what the next run needs, before this one is suspended."""
-        self.timers.save(self.history, place)
+        if not self.has_untimed_waits:
+            self.timers.save(self.history, place)
         self.history.flush()

@@ -15,7 +15,9 @@ from contextvars import Context, copy_context
 from typing import Any, Final
 
 from zcluster.base.types import SECOND
-from zcluster.jobs.branches.history import Deadline, Entry, History
+from zcluster.jobs.branches.history import Deadline, Entry, History, StoredDeadline
+from zcluster.jobs.branches.pauses import Pauses
+from zcluster.jobs.deadlines import Span
 
 TOGETHER_S: Final = 0.05
 """Timers with one name fire together if their deadlines are this close."""
@@ -37,7 +39,13 @@ def loop_time(loop: asyncio.AbstractEventLoop, at: int) -> float:
 
 
 class Timer(asyncio.TimerHandle):
-    """The handle that the body gets. The loop only sees `alarm`, which reports that the timer is due."""
+    """The handle that the body gets. The loop only sees `alarm`, which reports that the timer is due.
+
+    Attributes:
+        stored_deadline: the time of day at which it is due, once the history has it.
+        restored: what an earlier run has stored, before any pause.
+        counted: the sleeps and steps during which it counts in spite of a pause.
+    """
 
     def __init__(
         self, timers: Timers, when: float, callback: Callable[..., object], args: tuple[Any, ...], context: Context
@@ -52,6 +60,8 @@ class Timer(asyncio.TimerHandle):
         self.delay = 0.0
         self.polls = 0
         self.stored_deadline = 0
+        self.restored: StoredDeadline | None = None
+        self.counted: set[Span] = set()
         self.alarm: asyncio.Handle | None = None
 
     @property
@@ -178,20 +188,37 @@ class Timers:
                 timer.stored_deadline = time_of_day(self.loop, timer.deadline)
                 history.add(Deadline(timer.name, place, number, timer.stored_deadline))
 
-    def restore(self, history: History, place: str, reached: int) -> None:
-        """Give the timers the deadlines that they had at this place. Those up to the time `reached` are due."""
-        deadlines = history.deadlines.pop(place, None)
-        if deadlines is None:
-            return
+    def restore(self, deadlines: dict[tuple[str, int], StoredDeadline]) -> list[Timer]:
+        """Give the timers the deadlines that were stored at this place, and return those timers.
+
+        A delay may differ slightly between runs, because AnyIO reads the clock again before it sets its timer.
+        """
+        found = {id(timer): deadlines.pop((timer.name, number), None) for timer, number in self._numbered()}
+        restored = []
+        for timer in self.pending.values():
+            stored = found[id(timer)]
+            if stored is None and timer.restored is None:
+                similar = (key for key in deadlines if _is_similar(key[0], timer))
+                stored = deadlines.pop(next(similar, ("", 0)), None)
+            if stored is not None:
+                timer.restored = stored
+                restored.append(timer)
+        return restored
+
+    def resume(self, timer: Timer, pauses: Pauses, reached: int) -> None:
+        """Set a restored timer to its deadline after the pauses. It is due if that is the time `reached` or earlier."""
+        assert timer.restored is not None and timer.alarm is not None
         if reached > time.time_ns():  # a test has skipped the wait, also for timers that fire together with this one
             reached += round(TOGETHER_S * SECOND)
-        for timer, number in self._numbered():
-            at = deadlines.get((timer.name, number))
-            if at is None or timer.alarm is None:
-                continue
-            timer.stored_deadline = at
-            timer.deadline = loop_time(self.loop, at)
-            timer.alarm.cancel()
-            timer.alarm = self.loop.call_at(timer.deadline, self._ring, timer)
-            if at <= max(reached, time.time_ns()):
-                self.due[id(timer)] = timer
+        delay = round(max(0, min(timer.delay, DELAY_MAX_S)) * SECOND)
+        timer.stored_deadline = pauses.postpone(timer.restored, delay, timer.counted)
+        timer.deadline = loop_time(self.loop, timer.stored_deadline)
+        timer.alarm.cancel()
+        timer.alarm = self.loop.call_at(timer.deadline, self._ring, timer)
+        if timer.stored_deadline <= max(reached, time.time_ns()):
+            self.due[id(timer)] = timer
+
+
+def _is_similar(name: str, timer: Timer) -> bool:
+    kind, _, delay = name.rpartition(" ")
+    return kind == timer.name.rpartition(" ")[0] and abs(float(delay) - timer.delay) < TOGETHER_S

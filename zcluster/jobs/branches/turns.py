@@ -5,6 +5,7 @@ Whenever the body has nothing left to do, the first of these applies:
     the run is ending             let the steps in flight finish, and unwind everything else
     the history has an entry      replay it. If the body does not come to it, as after a deploy, skip it
     a step has ended              deliver it; so no timeout overtakes a step that has had its effect
+    a timer is beside a sleep     suspend the run, if the workflow began on release 0.5.0; see `origin`
     a timer or a sleep is due     deliver it
     steps are held                start them
     only sleeps are left          suspend the run
@@ -225,7 +226,9 @@ class Turns:
             return
         sleep = timeline.first_sleep()
         timers = self._timers.next_due()
-        if sleep and self._has_come(sleep.when) and not (timers and timers[0].deadline < sleep.when):
+        if sleep and timeline.has_untimed_waits and self._timers.pending:
+            self._sleep_past_timers(sleep)
+        elif sleep and self._has_come(sleep.when) and not (timers and timers[0].deadline < sleep.when):
             self._record(sleep)
         elif timers:
             self._history.add(Entry(timers[0].name, timers=len(timers)))
@@ -237,6 +240,22 @@ class Turns:
                 timeline.start(event)
             if not self._has_steps_in_flight() and not timeline.threads:
                 self._rest(sleep)
+
+    def _sleep_past_timers(self, sleep: Event) -> None:
+        """Suspend the run before a timer can end a sleep. The next run sets the timers anew."""
+        if sleep.is_served or self._has_come(sleep.when):
+            self._record(sleep)
+            return
+        if self._timeline.has_timeouts():
+            LOGGER.warning(
+                "job %s began on release 0.5.0 or earlier, so no timeout ends its %s, and other branches wait for it. "
+                "A job that begins now can time out there",
+                self._journal.id,
+                sleep.name,
+            )
+        assert sleep.wait is not None
+        self._timeline.leave(self._place())
+        self._journal.suspend(sleep.wait)
 
     def _record(self, event: Event) -> None:
         if event.name not in self._history.by_name:  # otherwise it has come late, and its entry was skipped
