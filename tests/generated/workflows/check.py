@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import zcluster
-from tests.generated.workflows import oracle, trees
+from tests.generated.workflows import oracle, timeouts, trees
 from tests.generated.workflows.program import Program
 from tests.generated.workflows.simulation import RUNS_MAX, Life
 from tests.generated.workflows.trees import Node
@@ -15,8 +15,13 @@ from tests.generated.workflows.trees import Node
 LATENESS_MAX_S = 30
 
 
-def live(tree: Node, seed: int, deaths: frozenset[int] = frozenset(), deploy: str = "") -> Life:
-    """Run a workflow to its end. `deploy` is the kind of version that replaces the first one at a death."""
+def live(tree: Node, seed: int, deaths: frozenset[int] = frozenset(), deploy: str = "", is_early: bool = False) -> Life:
+    """Run a workflow to its end.
+
+    Args:
+        deploy: the kind of version that replaces the first one at a death.
+        is_early: the workflow counts as having begun on release 0.5.0.
+    """
     life = Life(deaths)
     chance = random.Random(seed)
     version = "first"
@@ -26,6 +31,8 @@ def live(tree: Node, seed: int, deaths: frozenset[int] = frozenset(), deploy: st
         return await Program(zcluster.current_job(), life.note, version).main(tree)
 
     life.enqueue(workflow)
+    if is_early:
+        life.store_early_step()
     for _ in range(RUNS_MAX):
         record = life.run_once(workflow)
         if record.state == "failed" and version.startswith("unfit") and "stored result" in record.error:
@@ -37,7 +44,7 @@ def live(tree: Node, seed: int, deaths: frozenset[int] = frozenset(), deploy: st
             version = _next_version(deploy, tree, life)
         life.finish_children()
         if record.wait and record.wait.pending and record.wait.signal.startswith("sent/") and chance.random() < 0.6:
-            life.seconds += chance.uniform(0, 900)
+            life.seconds += chance.uniform(0, max(0, record.due - life.now()) / 1e9)
             life.send(record.wait.step, "a message")
     return life
 
@@ -54,6 +61,7 @@ def _judge(tree: Node, life: Life) -> Iterator[str]:
     if life.job().record.state != "done":
         yield f"the job is {life.result()}"
     yield from oracle.violations(tree, life.notes)
+    yield from timeouts.expired_too_soon(tree, life.notes)
     for name in oracle.names(life.notes, "began"):
         if name.endswith(("WrongType", "Suspend", "Halt", "InvalidInput", "RuntimeError", "InvalidStateError")):
             yield f"a handler has acted on an exception that the plain function does not raise: {name}"
@@ -76,6 +84,7 @@ def faults(seed: int, points_max: int = 3) -> Iterator[str]:
     tree = trees.generate(seed)
     calm = live(tree, seed)
     yield from _judge(tree, calm)
+    yield from timeouts.met_too_late(tree, calm.notes)
     if not tree.has(*trees.BLOCKING_WAITS):
         yield from _compare_with_plain(tree, calm)
     chance = random.Random(seed)
@@ -85,3 +94,8 @@ def faults(seed: int, points_max: int = 3) -> Iterator[str]:
         deaths = frozenset({point, point + chance.randint(1, 30)})
         for fault in _judge(tree, live(tree, seed, deaths, deploy)):
             yield f"with deaths at {sorted(deaths)} and the deploy {deploy!r}, {fault}"
+    if tree.has(*trees.TIMEOUTS):
+        deaths = frozenset(points[: seed % 3])
+        early = live(tree, seed, deaths, is_early=True)
+        for fault in (*_judge(tree, early), *timeouts.counted_across_runs(tree, early.notes)):
+            yield f"begun on release 0.5.0 and with deaths at {sorted(deaths)}, {fault}"

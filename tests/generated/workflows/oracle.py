@@ -16,7 +16,8 @@ class Note(NamedTuple):
 
     Attributes:
         kind: "run" and "died" for a run; "called", "began", "ended" and "returned" for a step; "timed" and "expired"
-            for a sleep or a timeout.
+            for a sleep or a timeout, and "met" for a timeout that has not expired;
+            "unwinding" for each node that a wait leaves, and then "suspended" for the wait.
     """
 
     kind: str

@@ -1,4 +1,4 @@
-"""The interpreter that runs a tree as a workflow, with the real forms of asyncio.
+"""The interpreter that runs a tree as a workflow, with the real forms of asyncio and AnyIO.
 
 Whatever the workflow decides, such as the winner of a race, becomes the name of a step. A replay that decides
 otherwise therefore causes an effect that no single run could have had beside the first.
@@ -11,8 +11,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
+import anyio
+
 import zcluster
 from tests.generated.workflows.trees import Node
+from zcluster.jobs.journal import Suspend
 
 
 class Declined(Exception):
@@ -49,7 +52,11 @@ class Program:
         return result
 
     async def do(self, node: Node) -> Any:
-        return await getattr(self, "do_" + node.kind.replace(" ", "_"))(node)
+        try:
+            return await getattr(self, "do_" + node.kind.replace(" ", "_"))(node)
+        except Suspend:
+            self.note("unwinding", node.name)
+            raise
 
     def seconds(self, node: Node) -> float:
         return node.seconds * self.scale
@@ -126,6 +133,12 @@ class Program:
     async def do_receive(self, node: Node) -> str:
         return self.decide(node, self.run.receive(node.name, self.seconds(node)))
 
+    async def do_receive_in_a_step(self, node: Node) -> str:
+        def ask() -> Any:
+            return self.run.receive(node.name, self.seconds(node))
+
+        return self.decide(node, self.run.step(f"ask {node.name}", ask))
+
     async def do_child(self, node: Node) -> str:
         return self.decide(node, self.run.enqueue(node.name, echo, node.name).result())
 
@@ -156,20 +169,46 @@ class Program:
             raise
 
     # -- timeouts -----------------------------------------------------------------------------------------------------
-    async def do_wait_for(self, node: Node) -> list:
+    async def do_timeout(self, node: Node) -> list:
+        limited = getattr(self, "within_" + node.kind)
         self.note("timed", node.name)
         try:
-            if node.kind == "wait_for":
-                result = await asyncio.wait_for(self.do(node.parts[0]), self.seconds(node))
-            else:
-                async with asyncio.timeout(self.seconds(node)):
-                    result = await self.do(node.parts[0])
+            result = await limited(node.parts[0], self.seconds(node))
         except TimeoutError:
             self.note("expired", node.name)
             return [self.decide(node, "the fallback"), await self.do(node.parts[1])]
+        self.note("met", node.name)
         return [self.decide(node, "the result"), result]
 
-    do_timeout = do_wait_for
+    do_wait_for = do_timeout_at = do_call_later = do_fail_after = do_move_on_after = do_timeout
+
+    async def within_wait_for(self, part: Node, seconds: float) -> Any:
+        return await asyncio.wait_for(self.do(part), seconds)
+
+    async def within_timeout(self, part: Node, seconds: float) -> Any:
+        async with asyncio.timeout(seconds):
+            return await self.do(part)
+
+    async def within_timeout_at(self, part: Node, seconds: float) -> Any:
+        async with asyncio.timeout_at(asyncio.get_running_loop().time() + seconds):
+            return await self.do(part)
+
+    async def within_call_later(self, part: Node, seconds: float) -> Any:
+        async with asyncio.timeout(None) as limit:
+            timer = asyncio.get_running_loop().call_later(seconds, limit.reschedule, 0)
+            try:
+                return await self.do(part)
+            finally:
+                timer.cancel()
+
+    async def within_fail_after(self, part: Node, seconds: float) -> Any:
+        with anyio.fail_after(seconds):
+            return await self.do(part)
+
+    async def within_move_on_after(self, part: Node, seconds: float) -> Any:
+        with anyio.move_on_after(seconds):
+            return await self.do(part)
+        raise TimeoutError
 
     # -- branches -----------------------------------------------------------------------------------------------------
     async def branch(self, node: Node) -> list:

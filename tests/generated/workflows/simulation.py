@@ -186,6 +186,11 @@ class Life(Store):
         with self._simulated_clock():
             self._commit(request.Template(function, request.Options(id="job"), 1 << 20).make(args, {}).write)
 
+    def store_early_step(self) -> None:
+        """Give the job a step as release 0.5.0 stored them, so that it counts as having begun there."""
+        step = [records.FORMAT, "step", self.now(), records.encode(None)]
+        self.client.kv.put(KEYS.data("job", self.job().record).steps + "before the upgrade", records.encode(step))
+
     def retry(self) -> None:
         self._commit(transitions.retry(KEYS, self.job(), self.now()))
 
@@ -206,6 +211,8 @@ class Life(Store):
             outcome, _ = contextvars.Context().run(task.run, "job", self.job().value)
         if self._at_death is not None:
             outcome, self._at_death = transitions.Lost("it was killed", charged=False), None
+        if isinstance(outcome, transitions.Suspended) and outcome.wait is not None:
+            self.notes.append(Note("suspended", outcome.wait.step, self.seconds))
         self._commit(transitions.settle(KEYS, self.job(), outcome, POLICY, RUNS_MAX, self.now()))
         return self.job().record
 

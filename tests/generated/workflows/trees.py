@@ -7,10 +7,11 @@ import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-BLOCKING_WAITS = ("receive", "child", "blocking sleep")
+BLOCKING_WAITS = ("receive", "child", "blocking sleep", "receive in a step")
 LEAVES = ("step",) * 5 + ("sleep",) * 4 + ("blocking step", "thread step", "failing step", "slow cleanup")
 SEQUENTIAL = ("sequence", "loop", "try", "finally", "catch all")
-TIMEOUTS = ("wait_for", "timeout")
+CANCEL_SCOPES = ("fail_after", "move_on_after")
+TIMEOUTS = ("wait_for", "timeout", "timeout_at", "call_later", *CANCEL_SCOPES)
 FORKS = ("gather", "group", "race", "wait", "as_completed", "semaphore", "queue")
 
 
@@ -40,19 +41,21 @@ def generate(seed: int) -> Node:
     """Return a workflow. One in five has no concurrency, and every other one may wait without `await`."""
     chance = random.Random(seed)
     numbers = itertools.count()
-    forms = SEQUENTIAL if seed % 5 == 0 else SEQUENTIAL + TIMEOUTS * 2 + FORKS
-    leaves = LEAVES + BLOCKING_WAITS if seed % 2 else LEAVES
+    forms = SEQUENTIAL if seed % 5 == 0 else SEQUENTIAL + TIMEOUTS + FORKS
+    leaves = LEAVES + BLOCKING_WAITS * 2 if seed % 2 else LEAVES
 
     def node(kind: str) -> Node:
         return Node(kind, f"n{next(numbers)}", round(chance.uniform(1000, 9000), 3))
 
-    def grow(depth: int, is_branch: bool) -> Node:
+    def grow(depth: int, is_branch: bool, forms: tuple[str, ...]) -> Node:
         if depth == 0 or (depth < 3 and chance.random() < 0.3):
             return node(chance.choice((*leaves, "pause") if is_branch else leaves))
         form = node(chance.choice(forms))
         count = chance.randint(2, 3) if form.kind in FORKS else 2
-        form.parts = [grow(depth - 1, is_branch or form.kind in FORKS) for _ in range(count)]
+        if form.kind in CANCEL_SCOPES:  # its `gather` can drop the message by which AnyIO knows its own cancellation
+            forms = tuple(kind for kind in forms if kind != "semaphore")
+        form.parts = [grow(depth - 1, is_branch or form.kind in FORKS, forms) for _ in range(count)]
         return form
 
-    guarded = Node("try", "all", 0, [grow(3, is_branch=False), node("step")])
+    guarded = Node("try", "all", 0, [grow(3, is_branch=False, forms=forms), node("step")])
     return Node("sequence", "root", 0, [node("step"), guarded, node("sleep"), node("step")])
