@@ -13,6 +13,9 @@ SEQUENTIAL = ("sequence", "loop", "try", "finally", "catch all")
 CANCEL_SCOPES = ("fail_after", "move_on_after")
 TIMEOUTS = ("wait_for", "timeout", "timeout_at", "call_later", *CANCEL_SCOPES)
 FORKS = ("gather", "group", "race", "wait", "as_completed", "semaphore", "queue")
+UNFIT_FOR_SCOPES = ("semaphore", "group")
+"""The first can drop the message by which AnyIO knows its cancellation. While the second waits for its tasks, AnyIO
+keeps the loop busy, so the simulated clock would stand still."""
 
 
 @dataclass
@@ -52,8 +55,8 @@ def generate(seed: int) -> Node:
             return node(chance.choice((*leaves, "pause") if is_branch else leaves))
         form = node(chance.choice(forms))
         count = chance.randint(2, 3) if form.kind in FORKS else 2
-        if form.kind in CANCEL_SCOPES:  # its `gather` can drop the message by which AnyIO knows its own cancellation
-            forms = tuple(kind for kind in forms if kind != "semaphore")
+        if form.kind in CANCEL_SCOPES:
+            forms = tuple(kind for kind in forms if kind not in UNFIT_FOR_SCOPES)
         form.parts = [grow(depth - 1, is_branch or form.kind in FORKS, forms) for _ in range(count)]
         return form
 
