@@ -150,6 +150,24 @@ def test_a_timer_counts_the_sleep_of_its_own_branch_during_a_wait(limit: Callabl
     assert outcome(limited(both, sleeper, 100))[0] == result
 
 
+def test_a_step_does_not_make_its_timer_count_an_earlier_wait() -> None:
+    async def body() -> None:
+        await step("first", 10)
+        await step("second", 10)
+        await step("third", 10)
+
+    async def approver() -> None:
+        await step("ask")
+        await receive(80)
+        await step("ask again")
+        await receive(80)
+
+    async def both(body: Any, seconds: float) -> None:
+        await asyncio.gather(timeout(body, seconds), approver())
+
+    assert outcome(limited(both, body, 50))[0] == "in time"
+
+
 def test_a_timer_around_a_wait_does_not_count_the_sleep_of_a_reminder() -> None:
     async def body() -> None:
         reminder = asyncio.create_task(nap("remind", 2 * DAY))

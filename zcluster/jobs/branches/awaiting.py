@@ -23,6 +23,7 @@ from zcluster.jobs.branches.shelter import CoroutineProxy, Sheltered
 from zcluster.jobs.branches.timeline import Timeline
 from zcluster.jobs.branches.timers import DELAY_MAX_S, loop_time
 from zcluster.jobs.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
+from zcluster.jobs.deadlines import Span
 from zcluster.jobs.journal import LOGGER, Journal, Suspend, enclosing_step, step_write
 from zcluster.jobs.records import Wait
 from zcluster.jobs.request import CLOCK
@@ -97,6 +98,15 @@ def _cut_after(call: StepCall) -> float | None:
     return None if mark is None else mark.seconds
 
 
+def _earlier_span(call: StepCall) -> Span | None:
+    """Return the time during which an earlier run has made this call, if that is stored."""
+    journal = call.journal
+    if cut := journal.outcomes.get(_cut_name(call)):
+        return Span(cut.at - round(decode_plain(cut.value) * SECOND), cut.at)
+    stored = journal.outcomes.get(call.failure_name) or journal.steps.get(call.name)
+    return None if stored is None else Span(stored.began, stored.at)
+
+
 def _store_cut(call: StepCall, seconds: float) -> None:
     if not interrupt.requested and _cut_name(call) not in call.journal.outcomes:
         call.journal.store_outcome(_cut_name(call), "cancellation", records.encode(seconds))
@@ -142,8 +152,7 @@ class _OrderedStep:
         entry = timeline.history.by_name.get(event.name)
         if (entry is not None and entry.is_cancelled) or _cut_after(call) is not None:
             event.state = State.CUT
-        cut = call.journal.outcomes.get(_cut_name(call))
-        event.ended_at = cut.at if cut else call.ended_at() or 0
+        event.span = _earlier_span(call)
         timeline.add(event)
         try:
             if event.state is State.HELD:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
+from zcluster.jobs.deadlines import Span
 from zcluster.jobs.records import Wait
 
 
@@ -33,7 +34,7 @@ class Event:
         storing: the write of the step's result, which its turn has to wait for.
         wait: for a sleep, its name and deadline.
         when: that deadline on the loop's clock.
-        ended_at: for a step, the time at which an earlier run has stored its end or its cancellation.
+        span: for a step that an earlier run has ended or cancelled, the time during which it ran.
         is_served: the workflow has already waited for this sleep, before it was known to have company.
     """
 
@@ -45,7 +46,7 @@ class Event:
     storing: asyncio.Future[None] | None = None
     wait: Wait | None = None
     when: float = 0.0
-    ended_at: int = 0
+    span: Span | None = None
     is_served: bool = False
 
     def is_ready(self) -> bool:

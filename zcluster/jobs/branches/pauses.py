@@ -28,7 +28,7 @@ from zcluster.jobs.journal import Journal, step_write
 
 KIND: Final = "pause"
 JITTER: Final = 50 * MS
-"""The error in the start of a timer, which is computed from its deadline and its delay."""
+"""The error in the start of a timer or a step, which may be computed from its end and its length."""
 _decode_span: Final = msgspec.msgpack.Decoder(Span).decode
 
 
@@ -97,7 +97,7 @@ class Pauses:
         for pause in islice(self.spans, earlier_pauses, None):
             if pause.start >= deadline:
                 break
-            start = max([pause.start, *(span.end for span in counted if span.start <= pause.start)])
+            start = max([pause.start, *(span.end for span in counted if span.start <= pause.start + JITTER)])
             if start >= min(deadline, pause.end):
                 continue
             has_slept = bisect_left(self._sleep_starts, pause.end) > earlier_sleeps

@@ -309,7 +309,7 @@ class Timeline:
         spans: dict[asyncio.Task[Any] | None, set[Span]] = {}
         for event in self.events.values():
             kind, _, name = event.name.partition(" ")
-            span = self.pauses.sleeps.get(name) if kind == "sleep" else Span(0, event.ended_at)
+            span = self.pauses.sleeps.get(name) if kind == "sleep" else event.span
             for task in self._lineage(event.task):
                 is_unblocked = task not in blocked or (task is event.task and task is not asyncio.current_task())
                 if span is not None and is_unblocked:
