@@ -87,6 +87,7 @@ class Journal:
     Attributes:
         record: the claim, decoded.
         has_data: the job may have data keys.
+        early_kinds: the kinds of the steps and outcomes that have the form of release 0.5.0. `load` finds them.
         ending: the exception that ends this run. It counts even if the job's function swallows it.
         raised: the exception with which the job's function has ended.
         final_error: an exception that a retry would only repeat.
@@ -102,6 +103,7 @@ class Journal:
 
     fallbacks: Fallbacks
     has_data = False
+    early_kinds: frozenset[str] = frozenset()
     has_received = False
     may_rerun = True
     ending: Ending | None = None
@@ -186,7 +188,12 @@ class Journal:
 
     def _list(self, prefix: str) -> dict[str, StepRecord]:
         listing = patiently(lambda: self.connect().kv.list(prefix))
-        return {key[len(prefix) :]: records.STEP.read(key, value) for key, value in listing.items()}
+        found = {}
+        for key, value in listing.items():
+            step = found[key[len(prefix) :]] = records.STEP.read(key, value)
+            if records.is_early_step(value):
+                self.early_kinds |= {step.kind}
+        return found
 
     def check_claim(self) -> None:
         """Raise Replaced unless the job's record is still the claim of this run."""
