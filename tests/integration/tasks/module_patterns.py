@@ -55,6 +55,29 @@ OF_EACH_PROCESS = {
         """,
         ("best",),
     ),
+    "record_by_comparison": Pattern(
+        """
+        _best, _tags = 0, frozenset()
+        def step(n):
+            global _best, _tags
+            if 100 * n > _best: _best = 100 * n
+            _tags = _tags.union({n})
+        def task(n): step(n / 100); return _best, sorted(_tags)
+        """,
+        ("_best", "_tags"),
+    ),
+    "singleton_by_new": Pattern(
+        """
+        class Metrics:
+            _instance = None
+            def __new__(cls):
+                if cls._instance is None: cls._instance = super().__new__(cls); cls._instance.events = []
+                return cls._instance
+        def step(n): Metrics().events.append(n)
+        def task(n): step(n); return len(Metrics().events)
+        """,
+        ("Metrics._instance",),
+    ),
     "counts_by_get": Pattern(
         """
         counts = {}
@@ -225,6 +248,30 @@ OF_EACH_PROCESS = {
         def task(n): return square(n), len(_known)
         """
     ),
+    "memo_of_a_decorator": Pattern(
+        """
+        def remembered(function):
+            known = {}
+            def wrapper(n):
+                if n not in known: known[n] = function(n)
+                return known[n], len(known)
+            return wrapper
+        @remembered
+        def task(n): return n * n
+        def step(n): task(100 + n)
+        """
+    ),
+    "table_with_a_bound": Pattern(
+        """
+        _factorials, _top = {0: 1}, 0
+        def task(n):
+            global _top
+            for i in range(_top + 1, n + 1): _factorials[i] = _factorials[i - 1] * i; _top = i
+            return _factorials[n]
+        def step(n): task(10 + n)
+        """,
+        ("_factorials", "_top"),
+    ),
     "bounded_memo": Pattern(
         """
         _known = {}
@@ -234,7 +281,7 @@ OF_EACH_PROCESS = {
                 if len(_known) > 2: _known.clear()
                 _known[n] = n * n
                 return _known[n]
-        def step(n): square(100 + n)
+        def step(n): square(100 + n % 2)
         def task(n): return square(n), len(_known)
         """
     ),
@@ -286,6 +333,19 @@ OF_EACH_PROCESS = {
             def __init__(self): self.all_of_MODULE.append(self)
         def step(n): Item()
         def task(n): return [len(value) for value in vars(Item).values() if type(value) is list]
+        """
+    ),
+    "model_beside_a_threshold": Pattern(
+        """
+        class Scorer:
+            def __init__(self): self.model, self.path, self.threshold = None, "a", 0
+            def score(self):
+                was_loaded = self.model is not None
+                if self.model is None: self.model = [self.path]
+                return was_loaded, self.threshold >= 0
+        _scorer = Scorer()
+        def step(n): _scorer.threshold = n
+        def task(n): return _scorer.score()
         """
     ),
     "cached_field": Pattern(
@@ -389,6 +449,132 @@ OF_THE_PROGRAM = {
         step = configure
         def task(n): configure(None); return _rates["rate"]
     """,
+    "cache_with_a_stamp": """
+        _cache, _stamp, _version = {}, 0, 0
+        def setting(key):
+            global _stamp
+            if _version > _stamp: _cache.clear(); _stamp = _version
+            if key not in _cache: _cache[key] = str(_version)
+            return _cache[key]
+        def step(n):
+            global _version
+            _version = n; setting("a")
+        def task(n): return setting("a")
+    """,
+    "sieve": """
+        _primes, _limit = [2], 2
+        def task(n):
+            global _limit
+            if n > _limit:
+                for i in range(_limit + 1, n + 1):
+                    if all(i % prime for prime in _primes): _primes.append(i)
+                _limit = n
+            return list(_primes)
+        def step(n): task(10 * n)
+    """,
+    "index_of_a_dirty_table": """
+        class Table:
+            def __init__(self): self.rows, self.index, self.dirty = [], {}, False
+            def find(self, row):
+                if self.dirty:
+                    self.index.clear(); self.index.update(zip(self.rows, range(99))); self.dirty = False
+                return self.index.get(row)
+        _table = Table()
+        def step(n): _table.rows.append(n); _table.dirty = True; _table.find(n)
+        def task(n): return _table.find(n)
+    """,
+    "memo_cleared_out_of_sight": """
+        RATE = 0
+        def remembered(function):
+            known = {}
+            def wrapper(n):
+                if n not in known: known[n] = function(n)
+                return known[n]
+            wrapper.clear = known.clear
+            return wrapper
+        @remembered
+        def price(n): return n * RATE
+        def step(n):
+            global RATE
+            RATE = n; price.clear(); price(2)
+        def task(n): return price(2) if n else None
+    """,
+    "memo_that_is_refreshed": """
+        _known, SOURCE = {}, 0
+        def read(key, refresh=False):
+            if refresh or key not in _known: _known[key] = str(SOURCE)
+            return _known[key]
+        def step(n):
+            global SOURCE
+            SOURCE = n; read("a", refresh=True)
+        def task(n): return read("a") if n else None
+    """,
+    "memo_in_a_field": """
+        class Model:
+            def __init__(self): self.rate, self.known = 0, {}
+            def price(self, n):
+                if n not in self.known: self.known[n] = n * self.rate
+                return self.known[n]
+        _model = Model()
+        def step(n): vars(_model).update(rate=n, known={})
+        def task(n): return _model.price(2)
+    """,
+    "singletons_of_a_decorator": """
+        def singleton(cls):
+            made = {}
+            def get():
+                if cls not in made: made[cls] = cls()
+                return made[cls]
+            return get
+        @singleton
+        class Config: rate = 0
+        def step(n): Config().rate = n
+        def task(n): return Config().rate
+    """,
+    "definitions": """
+        _units = {}
+        def define(name, factor):
+            if name not in _units: _units[name] = float(factor)
+        def step(n): define(n, n)
+        def task(n): define(0, 0); return _units.get(n)
+    """,
+    "numbered_by_a_counter": """
+        import itertools
+        _ids, _sizes, _numbers = {}, {}, itertools.count()
+        def number(word):
+            if word not in _ids: _ids[word] = next(_numbers)
+            return _ids[word], _sizes.setdefault(word, len(_sizes))
+        def step(n): number(-n); number(n)
+        def task(n): return number(n) if n else None
+    """,
+    "vocabulary": """
+        class Vocabulary:
+            def __init__(self): self.numbers, self.words, self.size = {}, {}, 0
+            def add(self, word):
+                if word not in self.numbers:
+                    self.numbers[word] = self.size; self.words[self.size] = word; self.size += 1
+                return self.numbers[word]
+        _vocabulary = Vocabulary()
+        def step(n): _vocabulary.add(-n); _vocabulary.add(n)
+        def task(n): return _vocabulary.add(n) if n else None
+    """,
+    "expiring_entries": """
+        _entries = {}
+        def step(n): _entries[n] = n
+        def task(n):
+            if _entries.get(n, 0) < 0: del _entries[n]
+            return _entries.get(n)
+    """,
+    "counts_of_reordered_items": """
+        class Rule:
+            def __init__(self, name): self.name, self.hits = name, 0
+        _rules = [Rule("a"), Rule("b")]
+        def step(n): _rules.reverse()
+        def task(n):
+            for rule in _rules:
+                if rule.name == "a" and n == 0: rule.hits += 1
+            return [rule.hits for rule in _rules if rule.name == "b"]
+    """,
     "derived_field": """
         class Model:
             def __init__(self): self.fit(0)
@@ -462,9 +648,9 @@ OF_BOTH = {
         class Rule:
             def __init__(self, rate): self.rate, self.hits = rate, 0
             def apply(self): self.hits += 1; return self.hits, self.rate
-        _rules = [Rule(0)]
-        def step(n): _rules.append(Rule(n))
-        def task(n): outcomes = [rule.apply() for rule in _rules]; return outcomes[0][0], outcomes[-1][1]
+        _rules = {0: Rule(0)}
+        def step(n): _rules[n] = Rule(n)
+        def task(n): outcomes = [rule.apply() for rule in _rules.values()]; return outcomes[0][0], outcomes[-1][1]
         """
     ),
 }

@@ -53,7 +53,7 @@ def outcomes(tmp_path_factory):
     sources = {name: pattern.source for name, pattern in (OF_EACH_PROCESS | OF_BOTH).items()} | OF_THE_PROGRAM
     modules = {f"m_{name}{copy}": text for name, text in sources.items() for copy in ("", "_twin", "_mirror")}
     text = f"NAMES = {[f'm_{name}' for name in sources]}\n{PATTERNS}"
-    printed = ast.literal_eval(check(tmp_path_factory.mktemp("patterns"), text, **modules))
+    printed = ast.literal_eval(check(tmp_path_factory.mktemp("patterns"), text, "-bb", "script.py", **modules))
     return {name.removeprefix("m_"): outcome for name, outcome in printed.items()}
 
 

@@ -36,9 +36,7 @@ from zcluster.shipping.setup.ownership import places
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, Kind, Step, Trail, Value, distinct, has_kind
 from zcluster.shipping.setup.writes import MUTATORS
 
-CALLS_MAX: Final = 5000
-DEPTH_MAX: Final = 24
-"""Bounds on the calls that one search follows."""
+DEPTH_MAX: Final = 40
 Values = list[Value]
 _Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
@@ -47,10 +45,10 @@ class Use(enum.Enum):
     """What a write does."""
 
     ADD = enum.auto()  # counts, or appends
-    REMOVE = enum.auto()  # takes something out, or empties
+    REMOVE = enum.auto()  # empties, or takes out whatever comes next
     STORE = enum.auto()  # stores under a computed key
     MEMO = enum.auto()  # stores a result under a key that it has looked up
-    ASSIGN = enum.auto()  # assigns an attribute or a constant key, or rearranges a collection
+    ASSIGN = enum.auto()  # any other change: an assignment, a new order, the removal of a certain item
     FIRST_USE = enum.auto()  # any write under a condition such as `if table is None`, which it makes false
     NOTE_PROCESS = enum.auto()  # assigns a result of `getpid()`
     NEW_PROCESS = enum.auto()  # any write beside that, under a condition on `getpid()`
@@ -61,7 +59,7 @@ class Use(enum.Enum):
 _USE_OF_METHOD: Final = {
     **dict.fromkeys([*MUTATORS, "rotate", "move_to_end"], Use.ASSIGN),
     **dict.fromkeys(("append", "appendleft", "extend", "extendleft", "insert", "add", "subtract"), Use.ADD),
-    **dict.fromkeys(("clear", "pop", "popleft", "popitem", "remove", "discard", "difference_update"), Use.REMOVE),
+    **dict.fromkeys(("clear", "pop", "popleft", "popitem"), Use.REMOVE),
     "update": Use.STORE,
     "setdefault": Use.MEMO,
 }
@@ -72,6 +70,10 @@ _USE_OF_FUNCTION: Final = {
 """The functions of `heapq` and `bisect` that change their first argument."""
 _NAMERS: Final = frozenset(("patch", "getattr", "setattr", "delattr", "hasattr"))
 _COPIERS: Final = (*places.COLLECTIONS, *places.COUNTERS, collections.OrderedDict, sorted, reversed, enumerate, zip)
+
+
+READS: Final = (Use.LEND, Use.ACT)
+"""The uses that may change nothing."""
 
 
 class Origin(NamedTuple):
@@ -88,6 +90,8 @@ class Write(NamedTuple):
         target: the `id` of the object that is changed in place; 0 if the last step of `trail` is assigned.
         beside: for FIRST_USE, all that is written under the same condition; empty if that uses an argument which
             the caller leaves out, so that another caller may make something else.
+        inputs: the names of the data that the code has read for it.
+        is_guard: for FIRST_USE, the condition tests this place.
     """
 
     use: Use
@@ -95,6 +99,8 @@ class Write(NamedTuple):
     target: int
     origin: Origin
     beside: frozenset[Step] = frozenset()
+    inputs: frozenset[str | None] = frozenset()
+    is_guard: bool = False
 
 
 class Routine(NamedTuple):
@@ -121,10 +127,20 @@ NO_ARGUMENTS: Final = Arguments()
 
 
 class Outcome(NamedTuple):
-    """The writes of a call, and what it may return."""
+    """The writes of a call, what it may return, and the names of the data that it reads."""
 
     writes: list[Write]
     results: Values
+    names_read: frozenset[str | None] = frozenset()
+
+
+class _Region(NamedTuple):
+    """Statements that run only under a condition, with the positions at which their writes and reads begin."""
+
+    condition: Values
+    body: list[ast.stmt]
+    first_write: int
+    first_read: int
 
 
 def routine_of(function: types.FunctionType) -> Routine:
@@ -136,11 +152,22 @@ def routine_of(function: types.FunctionType) -> Routine:
     return Routine(code, function.__globals__, cells, defaults)
 
 
+class Budget:
+    """The number of expressions that some searches may still follow. It bounds what a large package costs a submit."""
+
+    def __init__(self, expressions: int) -> None:
+        self.expressions = expressions
+
+    @property
+    def is_spent(self) -> bool:
+        return self.expressions <= 0
+
+
 class Search:
     """Follows calls, and remembers their outcomes. Make a new one when the program has run in between.
 
     Args:
-        only: skip each call that gets no data, and whose code has none of these names.
+        only: skip each call that gets no data, and whose code has none of these names. Also note the READS.
 
     Attributes:
         classes: the classes of the arguments, and those that the code instantiates.
@@ -149,13 +176,15 @@ class Search:
         things: the objects that they read.
     """
 
-    def __init__(self, only: set[str] | None = None) -> None:
+    def __init__(self, budget: Budget, only: set[str] | None = None) -> None:
+        self.budget = budget
         self.classes: dict[int, type] = {}
         self.methods: set[str] = set()
         self.origins: set[Origin] = set()
         self.names: set[str] = set()
         self.fields: dict[tuple[int, str], Values] = {}  # what instances of a class are given, by its id and a name
         self.things: dict[Step, Any] = {}
+        self.notes_reads = only is not None
         self._only = only
         self._outcomes: dict[object, Outcome] = {}
         self._depth = 0
@@ -187,11 +216,13 @@ class Search:
             return Outcome([], [])
         self.classes[id(cls)] = cls
         instance = Value(Kind.INSTANCE, cls)
-        writes = []
+        writes, results = [], [instance]
         for name in CONSTRUCTORS:
             first = Value(Kind.OBJECT, cls) if name == "__new__" else instance
-            writes += self.call(Value(Kind.OBJECT, places.class_member(cls, name)[1]), arguments.after([first])).writes
-        return Outcome(writes, [instance])
+            outcome = self.call(Value(Kind.OBJECT, places.class_member(cls, name)[1]), arguments.after([first]))
+            writes += outcome.writes
+            results += outcome.results  # `__new__` may return an instance that exists
+        return Outcome(writes, results)
 
     def run(self, routine: Routine, arguments: Arguments = NO_ARGUMENTS) -> Outcome:
         """Follow one function. A recursive call has no outcome."""
@@ -203,7 +234,7 @@ class Search:
         self._outcomes[key] = Outcome([], [])
         names = names_in(code)
         is_wanted = self._only is None or not names.isdisjoint(self._only) or any(map(Value.is_data, given))
-        if is_wanted and len(self._outcomes) <= CALLS_MAX and self._depth < DEPTH_MAX:
+        if is_wanted and not self.budget.is_spent and self._depth < DEPTH_MAX:
             self.names |= names
             self._depth += 1
             with suppress(RecursionError):
@@ -256,7 +287,10 @@ class _Scope:
         self._omitted: set[str] = set()  # the optional parameters that the caller leaves out
         self._results: Values = []
         self._read: set[Trail] = set()
-        self._flags: set[Trail] = set()  # the places that get True or False
+        self._names_read: list[str | None] = []
+        self._parameters: dict[str, set[str]] = {}  # those on which each local variable depends
+        self._stored: ast.expr | None = None  # the value of the assignment that is being followed
+        self._stamps: set[Trail] = set()  # the places that get True or False, or are assigned after they were read
         self._sequences: set[int] = set()  # the lists and deques that it changes
         self._looked_up: set[Trail] = set()  # the collections in which a key was looked up
         self._sources: dict[Trail, set[Trail]] = {}  # the data from which the items of a collection are computed
@@ -269,7 +303,7 @@ class _Scope:
         else:
             self._function_body(node, arguments)
         self._join_companions()
-        return Outcome(list(dict.fromkeys(self.writes)), distinct(self._results))
+        return Outcome(list(dict.fromkeys(self.writes)), distinct(self._results), frozenset(self._names_read))
 
     def _call_named_functions(self) -> None:
         """Stand in for source that is not available, such as that of a script on standard input."""
@@ -278,7 +312,7 @@ class _Scope:
         for module in [one for one in named if type(one.thing) is types.ModuleType]:
             named += [places.attribute(module, name) for name in names]
         for value in named:
-            self.writes += self._search.call(value).writes
+            self._follow(value)
 
     def _function_body(self, node: _Function, arguments: Arguments) -> None:
         names = [one.arg for one in (*node.args.posonlyargs, *node.args.args)]
@@ -287,6 +321,7 @@ class _Scope:
         self._omitted.update(name for name in optional if name not in given)
         for name in (*names, *(one.arg for one in node.args.kwonlyargs)):
             default = [self._routine.defaults[name]] if name in self._routine.defaults else []
+            self._parameters[name] = {name} - {"self", "cls"}
             self._locals[name] = given.get(name, default) or [Value(Kind.ARGUMENT)]
         if node.args.vararg:
             self._locals[node.args.vararg.arg] = _group(
@@ -298,54 +333,75 @@ class _Scope:
             self.block(node.body)
 
     def _join_companions(self) -> None:
-        """Count the indexes and flags that a function keeps beside a growing list as a part of it."""
+        """Count the indexes, flags and bounds that a function keeps beside a growing collection as a part of it."""
         own = [write for write in self.writes if write.origin == self._origin]
-        if any(write.use in (Use.ADD, Use.REMOVE) and write.target in self._sequences for write in own):
-            for write in own:
-                if write.use in (Use.STORE, Use.MEMO) or (write.use is Use.ASSIGN and write.trail in self._flags):
-                    self.writes.append(write._replace(use=Use.ADD))
+        growing = [write for write in own if write.target and write.use in (Use.ADD, Use.REMOVE)]
+        has_list = any(write.target in self._sequences for write in growing)
+        for write in own if growing else ():
+            is_index = has_list and write.use in (Use.STORE, Use.MEMO)
+            if is_index or (write.use is Use.ASSIGN and write.trail in self._stamps):
+                self.writes.append(write._replace(use=Use.ADD))
+
+    def _follow(self, callee: Value, arguments: Arguments = NO_ARGUMENTS) -> Values:
+        outcome = self._search.call(callee, arguments)
+        self.writes += outcome.writes
+        self._names_read += outcome.names_read
+        self._search.budget.expressions -= (len(outcome.writes) + len(outcome.names_read)) // 10
+        return outcome.results
 
     # -- statements ---------------------------------------------------------------------------------------------------
     def block(self, body: list[ast.stmt]) -> None:
-        conditions: list[tuple[Values, int, list[ast.stmt]]] = []  # those that hold for the rest of the block
+        regions: list[_Region] = []  # those that reach to the end of the block
         for position, statement in enumerate(body):
-            if isinstance(statement, ast.If):
-                condition = self._branches(statement)
-                if isinstance(statement.body[-1], ast.Return | ast.Continue):
-                    conditions.append((_negated(condition), len(self.writes), body[position + 1 :]))
-            else:
+            if self._search.budget.is_spent:
+                break
+            if not isinstance(statement, ast.If):
                 self._statement(statement)
-        for condition, start, rest in conditions:
-            self._apply_condition(condition, start, rest)
+                continue
+            condition = self.value(statement.test)
+            for holds, branch in ((condition, statement.body), (_negated(condition), statement.orelse)):
+                self._conditional(holds, branch)
+            if isinstance(statement.body[-1], ast.Return | ast.Continue):
+                regions.append(self._begin(_negated(condition), body[position + 1 :]))
+        for region in regions:
+            self._end(region)
 
-    def _branches(self, node: ast.If) -> Values:
-        condition = self.value(node.test)
-        for holds, body in ((condition, node.body), (_negated(condition), node.orelse)):
-            start = len(self.writes)
-            with self._maybe():
-                self.block(body)
-            self._apply_condition(holds, start, body)
-        return condition
+    def _conditional(self, condition: Values, body: list[ast.stmt]) -> None:
+        region = self._begin(condition, body)
+        with self._maybe():
+            self.block(body)
+        self._end(region)
 
-    def _apply_condition(self, condition: Values, start: int, body: list[ast.stmt]) -> None:
-        """Mark the writes of `body`, which begin at `start`, if they prepare data once, or once in each process."""
-        writes = self.writes[start:]
-        missing = {value.trail for value in condition if value.kind is Kind.MISSING}
-        filled = [write for write in writes if write.use not in (Use.REMOVE, Use.LEND, Use.ACT) or not write.target]
-        written = {write.trail for write in filled}
-        is_numbering = any(not written.isdisjoint(self._sources.get(trail, ())) for trail in missing)
-        if has_kind(condition, Kind.PROCESS_ID) and any(write.use is Use.NOTE_PROCESS for write in writes):
-            use = Use.NEW_PROCESS
-        elif written & missing or is_numbering:  # as in `if word not in ids: ids[word] = len(ids)`
-            use = Use.FIRST_USE
-        else:
+    def _begin(self, condition: Values, body: list[ast.stmt]) -> _Region:
+        return _Region(condition, body, len(self.writes), len(self._names_read))
+
+    def _end(self, region: _Region) -> None:
+        """Mark the writes of a region if they bring data up to date, or prepare it once in each process."""
+        writes = [write for write in self.writes[region.first_write :] if write.use not in READS]
+        guards = self._guards(region.condition, writes)
+        notes_process = any(write.use is Use.NOTE_PROCESS for write in writes)
+        is_for_process = notes_process and has_kind(region.condition, Kind.PROCESS_ID)
+        if not guards and not is_for_process:
             return
-        beside = frozenset(write.trail[-1] for write in writes if write.trail and write.use is not Use.LEND)
-        if any(isinstance(node, ast.Name) and node.id in self._omitted for one in body for node in ast.walk(one)):
-            beside = frozenset()
-        for position, write in enumerate(writes, start):
-            if write.use not in (Use.LEND, Use.ACT, Use.NEW_PROCESS):
-                self.writes[position] = write._replace(use=use, beside=beside)
+        words = {node.id for one in region.body for node in ast.walk(one) if isinstance(node, ast.Name)}
+        beside = frozenset(write.trail[-1] for write in writes if write.trail and words.isdisjoint(self._omitted))
+        inputs = frozenset(self._names_read[region.first_read :])
+        use = Use.NEW_PROCESS if is_for_process else Use.FIRST_USE
+        if has_kind(region.condition, Kind.COMPARED) and all(write.trail in guards for write in writes):
+            use = Use.ADD  # as in `if score > best: best = score`
+        for position, write in enumerate(self.writes[region.first_write :], region.first_write):
+            if write.use not in (*READS, Use.NEW_PROCESS):
+                is_guard = write.is_guard or write.trail in guards
+                self.writes[position] = write._replace(use=use, beside=beside, inputs=inputs, is_guard=is_guard)
+
+    def _guards(self, condition: Values, writes: list[Write]) -> set[Trail]:
+        """Return the places that a condition tests, and that these writes then fill or bring up to date."""
+        missing = {value.trail for value in condition if value.kind is Kind.MISSING}
+        filled = {write.trail for write in writes if write.use is not Use.REMOVE or not write.target}
+        assigned = {write.trail for write in writes if write.use is Use.ASSIGN and not write.target}
+        guards = (missing & filled) | (assigned & {value.trail for value in condition})
+        numbered = {trail[:-1] for trail in missing if not filled.isdisjoint(self._sources.get(trail, ()))}
+        return guards | numbered  # the latter as in `if word not in ids: ids[word] = len(ids)`
 
     @contextmanager
     def _maybe(self) -> Iterator[None]:
@@ -367,7 +423,8 @@ class _Scope:
                 self._update(target)
             case ast.Delete(targets):
                 for target in targets:
-                    self._store(target, [], Use.REMOVE if isinstance(target, ast.Subscript) else Use.ASSIGN)
+                    is_slice = isinstance(target, ast.Subscript) and isinstance(target.slice, ast.Slice)
+                    self._store(target, [], Use.REMOVE if is_slice else Use.ASSIGN)
             case ast.Return(value) if value is not None:
                 self._results += self.value(value)
             case ast.Expr(ast.Call() as call):
@@ -428,10 +485,7 @@ class _Scope:
                 condition = _conditions(Kind.MISSING, self.value(node.test.left))  # a table that grows on demand
         else:
             self._store(node.target, _items(self.value(node.iter)))
-        start = len(self.writes)
-        with self._maybe():
-            self.block([*node.body, *node.orelse])
-        self._apply_condition(condition, start, node.body)
+        self._conditional(condition, [*node.body, *node.orelse])
 
     def _definition(self, node: _Function | ast.ClassDef, name: str) -> None:
         """Follow an inner function as if it were called at once."""
@@ -447,7 +501,9 @@ class _Scope:
 
     # -- writes -------------------------------------------------------------------------------------------------------
     def _assign_all(self, targets: list[ast.expr], value: ast.expr) -> None:
-        target = targets[0]
+        target, self._stored = targets[0], value
+        for name in [one.id for one in ast.walk(target) if isinstance(one, ast.Name) and type(one.ctx) is ast.Store]:
+            self._parameters[name] = self._parameters_in(value)
         if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple) and len(target.elts) == len(value.elts):
             for element, values in zip(target.elts, [self.value(one) for one in value.elts], strict=True):
                 self._store(element, values)
@@ -487,7 +543,7 @@ class _Scope:
         for owner in owners:
             member = places.class_member(places.class_of(owner), name)[1]
             if type(member) is property:
-                self.writes += self._search.call(Value(Kind.OBJECT, member.fset), Arguments([[owner], values])).writes
+                self._follow(Value(Kind.OBJECT, member.fset), Arguments([[owner], values]))
             else:
                 self._assign(places.trail_to(owner, name), values, use)
             if owner.kind is Kind.INSTANCE:
@@ -504,11 +560,23 @@ class _Scope:
             use = Use.REMOVE if has_kind(values, Kind.EMPTY) or has_kind(values, Kind.ZERO) else Use.ASSIGN
         elif use is None and places.trail_to(owner, None) in sources:
             use = Use.ADD
-        elif use is None:
-            use = Use.MEMO if owner.trail in self._looked_up and _is_result(values) else Use.STORE
-        self._change([owner], use)
-        self._sources.setdefault(places.trail_to(owner, None), set()).update(sources)
+        elif use is None and owner.trail in self._looked_up:
+            use = Use.MEMO if self._is_result_of(key, self._stored, values) else Use.ASSIGN
+        self._change([owner], use or Use.STORE)
+        self._sources.setdefault(places.trail_to(owner, None), set()).update(one.trail for one in values if one.trail)
         self._change(values, Use.LEND)
+
+    def _is_result_of(self, key: ast.expr | None, stored: ast.expr | None, values: Values) -> bool:
+        """Return whether a value is worked out from its key, and from no other argument and no changing data."""
+        if any(one.kind is Kind.COMPUTED and one.trail in self._looked_up for one in values):
+            return False
+        is_computed = not values or any(one.kind not in (Kind.ARGUMENT, Kind.EMPTY, Kind.ZERO) for one in values)
+        return is_computed and self._parameters_in(stored) <= self._parameters_in(key)
+
+    def _parameters_in(self, node: ast.expr | None) -> set[str]:
+        """Return the parameters on which an expression depends."""
+        names = [one.id for one in ast.walk(node) if isinstance(one, ast.Name)] if node else []
+        return {parameter for name in names for parameter in self._parameters.get(name, ())}
 
     def _assign(self, trail: Trail, values: Values, use: Use | None) -> None:
         if not trail:
@@ -521,19 +589,22 @@ class _Scope:
                 use = Use.ADD
             else:
                 use = Use.REMOVE if is_reset or has_kind(values, Kind.EMPTY) else Use.ASSIGN
-        if has_kind(values, Kind.FLAG):
-            self._flags.add(trail)
-        self.writes.append(Write(use, trail, 0, self._origin))
+        if has_kind(values, Kind.FLAG) or trail in self._read:
+            self._stamps.add(trail)
+        self.writes.append(Write(use, trail, 0, self._origin, inputs=frozenset(self._names_read)))
         self._change(values, Use.LEND)
 
     def _change(self, values: Iterable[Value], use: Use) -> None:
         """Record that these objects are changed in place."""
+        if use in READS and not self._search.notes_reads:
+            return
         for value in values:
             if value.kind is Kind.GROUP and use is Use.LEND:
                 self._change(value.inner, use)
             elif value.kind is Kind.OBJECT and _is_mutable(value.thing) and (value.trail or value.thing is not ABSENT):
                 target = 0 if value.thing is ABSENT else id(value.thing)
-                self.writes.append(Write(use, value.trail, target, self._origin))
+                inputs = frozenset(() if use in READS else self._names_read)
+                self.writes.append(Write(use, value.trail, target, self._origin, inputs=inputs))
                 if issubclass(type(value.thing), list | collections.deque | array.array):
                     self._sequences.add(target)
 
@@ -541,9 +612,11 @@ class _Scope:
     def value(self, node: ast.expr) -> Values:
         """Follow an expression, and return what it may stand for."""
         values = self._evaluate(node)
+        self._search.budget.expressions -= 1 + len(values)
         for one in values:
             if one.kind is Kind.OBJECT and one.trail:
                 self._read.add(one.trail)
+                self._names_read.append(one.trail[-1].name)
                 self._search.things[one.trail[-1]] = one.thing
         return values
 
@@ -562,8 +635,9 @@ class _Scope:
             case ast.Call():
                 return self._call(node)
             case ast.Constant(constant):
-                kind = Kind.FLAG if type(constant) is bool else Kind.ZERO
-                return [Value(kind)] if kind is Kind.FLAG or constant in (0, "", b"") else []
+                if type(constant) is bool:
+                    return [Value(Kind.FLAG)]
+                return [] if constant or constant is None else [Value(Kind.ZERO)]
             case ast.Compare(left, [operator], [right]):
                 return self._compare(left, operator, right)
             case ast.UnaryOp(ast.Not(), operand):
@@ -634,11 +708,12 @@ class _Scope:
     def _read_attribute(self, value: Value) -> Values:
         if value.kind not in (Kind.PROPERTY, Kind.CACHED):
             return [value]
-        outcome = self._search.call(value)
-        self.writes += outcome.writes
+        first_read = len(self._names_read)
+        results = self._follow(value)
         if value.kind is Kind.CACHED:
-            self.writes.append(Write(Use.FIRST_USE, value.trail, 0, self._origin))
-        return outcome.results
+            inputs = frozenset(self._names_read[first_read:])
+            self.writes.append(Write(Use.FIRST_USE, value.trail, 0, self._origin, inputs=inputs))
+        return results
 
     def _look_up(self, owners: Values, key: ast.expr | None) -> Values:
         self._looked_up.update(owner.trail for owner in owners)
@@ -657,7 +732,7 @@ class _Scope:
             is_nothing = isinstance(right, ast.Constant) and not right.value
             condition = _conditions(Kind.MISSING if is_nothing else Kind.PRESENT, [*values, *others])
         else:
-            return []
+            return _conditions(Kind.COMPARED, [*values, *others])
         return _negated(condition) if isinstance(operator, ast.NotIn | ast.IsNot | ast.NotEq) else condition
 
     # -- calls --------------------------------------------------------------------------------------------------------
@@ -675,9 +750,7 @@ class _Scope:
                     Value(Kind.OBJECT, thing.__self__), thing.__name__, node, arguments
                 )
             elif callee.kind is Kind.INSTANCE or _is_own(thing):
-                outcome = self._search.call(callee, arguments)
-                self.writes += outcome.writes
-                results += outcome.results
+                results += self._follow(callee, arguments)
             else:
                 results += self._call_library(thing, node, arguments)
         return distinct(results)
@@ -694,9 +767,7 @@ class _Scope:
         results: Values = []
         for owner in owners:
             if owner.kind is Kind.INSTANCE or (owner.kind is Kind.OBJECT and _is_own_instance(owner.thing)):
-                outcome = self._search.call(places.attribute(owner, name), arguments)
-                self.writes += outcome.writes
-                results += outcome.results
+                results += self._follow(places.attribute(owner, name), arguments)
         return results
 
     def _call_builtin_method(self, receiver: Value, name: str, node: ast.Call, arguments: Arguments) -> Values:
@@ -706,18 +777,22 @@ class _Scope:
             use = Use.ADD
         elif name == "add" and receiver.trail in self._looked_up:
             use = Use.MEMO
-        elif name == "setdefault" and not _is_result(arguments.positional[1] if node.args[1:] else []):
-            use = Use.STORE
+        elif name == "pop" and key is not None and issubclass(type(receiver.thing), dict):
+            use = Use.ASSIGN
+        elif name == "setdefault":
+            self._looked_up.add(receiver.trail)
+            is_memo = bool(node.args[1:]) and self._is_result_of(key, node.args[1], arguments.positional[1])
+            use = Use.MEMO if is_memo else Use.ASSIGN
         is_field = _text_of(key) is not None and places.has_named_items(receiver.thing)
         if use is not None and is_field:
-            use = Use.REMOVE if use is Use.REMOVE else Use.FIRST_USE
+            use = Use.REMOVE if name == "pop" else Use.FIRST_USE
             self._assign(places.trail_to(receiver, _text_of(key)), [], use)
         elif use is not None:
             self._change([receiver], use)
         if name in ("get", "setdefault", "pop", "popleft"):
             return self._look_up([receiver], key)
         self._call_back(arguments)
-        return _group(_items([receiver])) if name in ("values", "items", "copy") else []
+        return _group(_items([receiver])) if name in ("values", "items", "copy") else _computed([receiver])
 
     def _call_library(self, function: Any, node: ast.Call, arguments: Arguments) -> Values:
         given = arguments.values()
@@ -738,19 +813,21 @@ class _Scope:
             return [Value(Kind.EMPTY)] if is_empty else _group(_items(given)) + _computed(given)
         is_builtin = type(function) in (types.BuiltinFunctionType, type) and function.__module__ == "builtins"
         if is_builtin and function is not setattr:
-            return _computed(given) + (_items(first) if function is next else [])
+            if function is next:  # the next number of a counter is no result that could be worked out again
+                return [one for one in _items(first) if one.thing is not ABSENT] or [Value(Kind.ARGUMENT)]
+            return _computed(given)
         is_compiled = type(function) is types.BuiltinFunctionType
         if is_compiled and function.__name__ in _USE_OF_FUNCTION:
             self._change(first, _USE_OF_FUNCTION[function.__name__])
         self._change(given, Use.LEND)
-        return []
+        return _computed(given)
 
     def _call_back(self, arguments: Arguments) -> None:
         """Follow the functions that are handed to a library, since it may call them."""
         for value in arguments.values():
             is_function = value.kind is Kind.METHOD or not issubclass(type(value.thing), type)
             if is_function and _is_own(value.thing) and value.kind is not Kind.INSTANCE:
-                self.writes += self._search.call(value).writes
+                self._follow(value)
 
 
 # -- values ------------------------------------------------------------------------------------------------------------
@@ -781,13 +858,8 @@ def _negated(condition: Values) -> Values:
         *(one._replace(kind=Kind.MISSING) for one in present),
         *(one._replace(kind=Kind.PRESENT) for one in missing),
         *_conditions(Kind.MISSING, condition),
-        *(one for one in condition if one.kind is Kind.PROCESS_ID),
+        *(one for one in condition if one.kind in (Kind.PROCESS_ID, Kind.COMPARED)),
     ]
-
-
-def _is_result(values: Values) -> bool:
-    """Return whether a stored value is worked out, rather than passed in or the start of a count."""
-    return not values or any(one.kind not in (Kind.ARGUMENT, Kind.EMPTY, Kind.ZERO) for one in values)
 
 
 def _is_mutable(thing: Any) -> bool:
@@ -860,6 +932,10 @@ def _is_source_of(node: _Function, code: types.CodeType) -> bool:
         return node.name == code.co_name
     words = {getattr(one, "id", None) or getattr(one, "attr", None) for one in ast.walk(node)}
     return code.co_name == "<lambda>" and words.issuperset(code.co_names)  # a line may have several
+
+
+def without_definitions(body: list[ast.stmt]) -> list[ast.stmt]:
+    return [statement for statement in body if not isinstance(statement, _Function | ast.ClassDef)]
 
 
 @functools.lru_cache(maxsize=256)

@@ -18,10 +18,10 @@ from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, Pick
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.plain import plain_pickle
-from zcluster.shipping.pickling.value_types import ABSENT, own_attributes
+from zcluster.shipping.pickling.value_types import ABSENT, is_frozen, own_attributes
 from zcluster.shipping.setup import own_modules
 from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
-from zcluster.shipping.setup.module_values import Entry
+from zcluster.shipping.setup.module_values import Entry, serials
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside, parts
 from zcluster.shipping.setup.ownership.parts import OWN_PARTS, OwnParts, Part
@@ -58,9 +58,10 @@ class Holding:
         self._rules = rules
         self._starts: dict[SlotPath, Start] = {}  # of the entries that have changed
         self._verdicts: dict[SlotPath, dict[SlotPath, Verdict]] = {}  # for each entry and its subjects
+        self._memos: dict[SlotPath, bytes] = {}  # the latest pickle of each
         self._divided: set[SlotPath] = set()  # the entries of which runners keep parts
         self._changed: set[SlotPath] = set()  # unlike the starts, these outlast the pools
-        self._foreign: set[SlotPath] = set()  # what no code of the program's modules can have assigned
+        self._foreign: set[SlotPath] = set()  # what the program has changed in a way that no search has seen
         self._reported: set[tuple[SlotPath, Part]] = set()
         self._checks: dict[SlotPath, list[OccasionalCheck]] = {}
 
@@ -69,7 +70,7 @@ class Holding:
         """Let new runners start from the present values. Return the entries that must be read again."""
         paths = {path for path, verdicts in self._verdicts.items() if any(one != FOLLOWS for one in verdicts.values())}
         self.is_starting = True
-        self.held, self._starts, self._verdicts, self._divided = {}, {}, {}, set()
+        self.held, self._starts, self._verdicts, self._memos, self._divided = {}, {}, {}, {}, set()
         return paths
 
     def finish(self) -> None:
@@ -151,11 +152,13 @@ class Holding:
         start = self._starts[entry.path].slots
         for path, slot in list(entry.slots.items()):
             is_data = path != entry.path and path[-1] != "__code__" and slot.action <= Action.REBIND
-            if is_data and start.setdefault(path, slot).data != slot.data:
-                own = self._judge(entry, path).own
-                if own:
+            if is_data and (start.setdefault(path, slot).data != slot.data or path in self._memos):
+                verdict = self._judge(entry, path)
+                if verdict.is_memo and self._has_frozen_values(path):
+                    self._hold_memo(entry, path)
+                elif verdict.own and not verdict.is_memo:
                     entry.slots[path] = start[path]
-                    self._report(path, (), any(own.values()))
+                    self._report(path, (), any(verdict.own.values()))
 
     def _review_data(self, entry: Entry) -> list[Part]:
         """Hold an attribute, or parts of it. Return the parts whose further changes need no attention."""
@@ -165,7 +168,7 @@ class Holding:
         assert present is not None
         is_equal = first is not None and first.data == present.data
         is_rebound = entry.serial != serial
-        if is_equal and not is_rebound and path not in self._divided:
+        if is_equal and not is_rebound and path not in self._divided and path not in self._memos:
             return []
         self._changed.add(path)
         if is_rebound and not own_modules.assigns(path):
@@ -174,8 +177,8 @@ class Holding:
         verdict = self._judge(entry, path)
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
-        if is_equal and () in verdict.own:
-            entry.slots = dict(start)  # the program has emptied it by assignment, which is no change worth a notice
+        if verdict.is_memo and first is not None and not is_vacant:
+            self._hold_memo(entry, _content_path(entry.slots, path))
         elif verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
             self._hold(entry, any(verdict.own.values()))
         elif () in verdict.own and first is not None and not is_vacant and first.action is not Action.TOO_BIG:
@@ -191,6 +194,22 @@ class Holding:
         self.held[entry.path] = entry
         self._stop_comparing(entry)
         self._report(entry.path, (), deserves_notice)
+
+    def _hold_memo(self, entry: Entry, path: SlotPath) -> None:
+        """Keep the program's new entries out of a memo. Once it removes or replaces one, runners must hear of it."""
+        first, present = self._starts[entry.path].slots.get(path), entry.slots[path]
+        if first is not None and parts.has_only_grown(self._memos.get(path, first.data), present.data):
+            self._memos[path] = present.data
+            entry.slots[path] = first
+        else:
+            self._foreign.add(entry.path)
+            entry.serial = next(serials)  # a runner would skip a slot that equals the start
+            entry.slots[path] = present._replace(serial=entry.serial)
+
+    def _has_frozen_values(self, path: SlotPath) -> bool:
+        """Return whether the items of a memo cannot change. The search misses that for a function's own data."""
+        memo = value_at(self.own.module, path)
+        return not isinstance(memo, dict) or all(map(is_frozen, list(memo.values())))
 
     def _stop_comparing(self, entry: Entry) -> None:
         entry.detector, entry.rare = ChangeDetector(), ChangeDetector()

@@ -1,7 +1,7 @@
 """The parts of a value that belong to each process, while the rest of it follows the program.
 
     ("stats", "rows")       the field `rows` of the field `stats`; a key of a dictionary counts as a field
-    (None, "hits")          the field `hits` of every item
+    (None, "hits")          the field `hits` of every item of a dictionary. Items of lists have no stable key
 
 The value's slot stays as it is. A second slot, whose path begins with OWN_PARTS, lists the parts. A runner of release
 0.6.0 skips that slot, because no module has such an attribute.
@@ -24,7 +24,7 @@ from zcluster.shipping.pickling.value_types import ABSENT, PLAIN, is_python_inst
 OWN_PARTS: Final = "<own parts>"
 Part = tuple[str | None, ...]
 _Keys = tuple[Any, ...]
-"""A part with a key or an index in the place of each None."""
+"""A part with a key in the place of each None."""
 
 
 class OwnParts(NamedTuple):
@@ -44,12 +44,10 @@ class OwnParts(NamedTuple):
 
 
 def fields_of(value: Any) -> dict[Any, Any] | None:
-    """Return the items of a dictionary or a sequence, or the attributes of an object; None for any other value."""
+    """Return the items of a dictionary, or the attributes of an object; None for any other value."""
     kind = type(value)
     if issubclass(kind, dict):
         return dict(dict.items(value))
-    if kind in (list, tuple):
-        return dict(enumerate(value))
     if kind in PLAIN or value is ABSENT or not is_python_instance(value):
         return None
     fields = dict(own_attributes(value))
@@ -121,10 +119,23 @@ class _InertUnpickler(pickle.Unpickler):
         return _Inert
 
 
+def _load_inert(data: bytes) -> Any:
+    return _InertUnpickler(io.BytesIO(data)).load()
+
+
+def has_only_grown(before: bytes, after: bytes) -> bool:
+    """Return whether the pickle of a dictionary or a set surely has all entries of an earlier one."""
+    try:
+        old, new = _load_inert(before), _load_inert(after)
+        return bool(old <= new) if type(old) is set else all(key in new and new[key] == old[key] for key in old)
+    except Exception:
+        return False
+
+
 def differs(part: Part, start: bytes, present: bytes) -> bool:
     """Return whether two pickles differ in a part, or may. This runs none of the code that they name."""
     try:
-        before, after = (find(_InertUnpickler(io.BytesIO(data)).load(), part) for data in (start, present))
+        before, after = (find(_load_inert(data), part) for data in (start, present))
         if not before or not after:
             return None not in part
         return any(before[keys] != after[keys] for keys in before.keys() & after.keys())

@@ -57,6 +57,7 @@ class Kind(enum.Enum):
     COMPUTED = enum.auto()  # a result that is computed from the data at `trail`
     MISSING = enum.auto()  # a condition that holds if there is nothing at `trail` yet
     PRESENT = enum.auto()  # the opposite condition
+    COMPARED = enum.auto()  # any other condition on the data at `trail`
     EMPTY = enum.auto()  # a new, empty collection
     ZERO = enum.auto()  # 0, or an empty text
     FLAG = enum.auto()  # True or False

@@ -28,14 +28,13 @@ from zcluster.shipping.setup.module_state import SlotPath
 from zcluster.shipping.setup.module_values import is_data
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside, parts
-from zcluster.shipping.setup.ownership.data_flow import Search, Use, Write
+from zcluster.shipping.setup.ownership.data_flow import READS, Budget, Search, Use, Write
 from zcluster.shipping.setup.ownership.parts import Part
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
 from zcluster.text.notices import notify
 
 _TALLIES: Final = frozenset((Use.ADD, Use.REMOVE))
-_READS: Final = frozenset((Use.LEND, Use.ACT))
 
 
 class Subject(NamedTuple):
@@ -69,6 +68,9 @@ class Subject(NamedTuple):
         is_in_script = outside.is_named_by_script(name, self.is_at, or_a_field=or_a_field)
         return is_in_script or outside.is_named_without_script(name)
 
+    def writes_of_program(self, names: set[str], budget: Budget) -> list[Write]:
+        return writes_of_program(self.own, self.value, names, self.is_reached_by, budget)
+
     def is_reached_by(self, value: Value) -> bool:
         is_object = value.kind is Kind.OBJECT and type(value.thing) not in PLAIN
         return (is_object and self.is_at(value)) or any(map(self.is_reached_by, value.inner))
@@ -81,6 +83,7 @@ class Verdict(NamedTuple):
         own: for each of them, whether the program's change deserves a notice.
         is_made_by_tasks: tasks make the value if there is none.
         checks_process: they make it again in each process, so they must not get a copy.
+        is_memo: it belongs to each process only as long as the program does nothing but add to it.
         assigned: the other fields that tasks write.
         decisive: the names of the fields whose change by the program makes those void.
         is_reset_by_others: other code writes them too, as `fit` resets a cache. Then all that tasks name is decisive.
@@ -89,6 +92,7 @@ class Verdict(NamedTuple):
     own: dict[Part, bool]
     is_made_by_tasks: bool = False
     checks_process: bool = False
+    is_memo: bool = False
     assigned: frozenset[Part] = frozenset()
     decisive: frozenset[str] = frozenset()
     is_reset_by_others: bool = False
@@ -143,7 +147,7 @@ class Rules:
         start, finding.searched = max(finding.searched, 0), self.submitted.count
         writes, search = self.submitted.search_from(start)
         for part, write in _writes_to(subject, writes):
-            if write.use not in _READS and write not in finding.writes.get(part, ()):
+            if write.use not in READS and write not in finding.writes.get(part, ()):
                 finding.writes.setdefault(part, []).append(write)
                 is_due = True
         if is_due:
@@ -179,8 +183,10 @@ class Rules:
         if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
             return []
         try:
-            writes = _writes_to(subject, writes_of_program(names, subject.is_reached_by))
+            writes = _writes_to(subject, subject.writes_of_program(names, self.submitted.other_budget))
         except Exception:  # as in `judge`
+            return []
+        if self.submitted.other_budget.is_spent:
             return []
         changed = []
         for part, write in writes:
@@ -210,6 +216,7 @@ class _Trial:
         self._subject = subject
         self._writes = writes
         self._submitted = submitted
+        self._budget = submitted.other_budget
         self._latest = latest
         self._search = search
 
@@ -228,9 +235,12 @@ class _Trial:
             assigned = frozenset()
         resetting = {write.origin for part in assigned for write in self._other_writes(part)}
         reset = [part for part, write in self._of_program if part and write.origin in resetting] if resetting else []
-        decisive = frozenset(str(part[-1]) for part in (*assigned, *reset))
+        is_reset = any(map(self._has_other_writers, assigned))
+        inputs = [name for part in assigned for write in self._writes[part] for name in write.inputs]
+        decisive = frozenset(map(str, [*(part[-1] for part in (*assigned, *reset)), *inputs]))
         checks_process = () in own and Use.NEW_PROCESS in self._uses(())
-        return Verdict(own, is_made, checks_process, assigned, decisive, bool(resetting))
+        is_memo = own.get(()) is False and Use.MEMO in self._uses(()) and not checks_process
+        return Verdict(own, is_made, checks_process, is_memo, assigned, decisive, is_reset)
 
     def _uses(self, part: Part) -> set[Use]:
         return {write.use for write in self._writes.get(part, ())}
@@ -244,11 +254,11 @@ class _Trial:
         if Use.NEW_PROCESS in uses or self._is_made_with_library_object(part):
             return False
         if Use.MEMO in uses and Use.ADD not in uses:
-            if not self._has_other_writers(part):
+            if not part and Use.FIRST_USE not in uses and not self._has_other_writers(part):
                 return False
-            return True if isinstance(values[0], set) else None
+            return True if isinstance(values[0], set) and Use.FIRST_USE not in uses else None
         is_stored_by_tasks = Use.STORE in uses and not self._has_other_writers(part)
-        if uses & _TALLIES or is_stored_by_tasks or (type(values[0]) is bool and self._is_made_with_tally(part)):
+        if uses & _TALLIES or is_stored_by_tasks or self._guards_tally(part):
             return True
         return None
 
@@ -273,17 +283,19 @@ class _Trial:
         if not any(thing is not ABSENT and not is_data(thing, True) for thing in things):
             return False
         names = {step.name for step in beside if step.name}
-        writes = writes_of_program(names | _names_of(self._subject), self._subject.is_reached_by)
+        writes = self._subject.writes_of_program(names | _names_of(self._subject), self._budget)
         others = [write for write in writes if self._is_by_other(write)]
         for name in names:
             if outside.is_named_by_script(name, lambda value: not beside.isdisjoint(value.trail)):
                 return False
             if outside.is_named_without_script(name):
                 return False
-        return all(beside.isdisjoint(write.trail) for write in others)
+        return not self._budget.is_spent and all(beside.isdisjoint(write.trail) for write in others)
 
-    def _is_made_with_tally(self, part: Part) -> bool:
-        """Return whether a flag stands for work that makes data of each process, so that each must do that work."""
+    def _guards_tally(self, part: Part) -> bool:
+        """Return whether a flag or a bound stands for work on data of each process, so that each must do that work."""
+        if not any(write.is_guard and not write.target for write in self._writes[part]):
+            return False
         tallied = {write.trail[-1] for write in self._latest if write.use in _TALLIES and write.trail}
         return not tallied.isdisjoint(self._made_beside(part))
 
@@ -298,12 +310,12 @@ class _Trial:
             return False
         writes = [write for part, write in self._of_program if not part]
         is_appended = [write.use is Use.ADD and write.origin.name.endswith(CONSTRUCTORS) for write in writes]
-        return bool(writes) and all(is_appended)
+        return bool(writes) and all(is_appended) and not self._budget.is_spent
 
     # -- the rest of the program --------------------------------------------------------------------------------------
     @functools.cached_property
     def _of_program(self) -> list[tuple[Part, Write]]:
-        writes = writes_of_program(_names_of(self._subject), self._subject.is_reached_by)
+        writes = self._subject.writes_of_program(_names_of(self._subject), self._budget)
         return _writes_to(self._subject, writes)
 
     def _is_by_other(self, write: Write) -> bool:
@@ -314,13 +326,13 @@ class _Trial:
         return [write for other, write in self._of_program if _overlap(part, other) and self._is_by_other(write)]
 
     def _has_other_writers(self, part: Part) -> bool:
-        return bool(self._other_writes(part))
+        return bool(self._other_writes(part)) or self._budget.is_spent
 
     def _is_assigned_elsewhere(self, part: Part) -> bool:
         """Return whether another module, in code that is not submitted, assigns the part or one that holds it."""
         home = self._subject.own.spec.name
         for other, write in self._of_program:
-            is_assignment = not write.target and write.use not in _READS and other == part[: len(other)]
+            is_assignment = not write.target and write.use not in READS and other == part[: len(other)]
             is_of_subject = other or write.trail[-1:] == (self._subject.step,)
             if is_assignment and is_of_subject and write.origin.module != home and self._is_by_other(write):
                 return not other or not _defines_holder(self._subject, other, write)

@@ -14,15 +14,26 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
 from zcluster.shipping.definitions import GlobalName
+from zcluster.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.shipping.pickling.classes import is_defined_by_program
 from zcluster.shipping.pickling.modules import globals_of, module_name
 from zcluster.shipping.setup.module_state import layers_of
-from zcluster.shipping.setup.own_modules import is_own_function
+from zcluster.shipping.setup.own_modules import OwnModule, is_own_function
 from zcluster.shipping.setup.ownership import outside
-from zcluster.shipping.setup.ownership.data_flow import Origin, Routine, Search, Write, parse_cell
+from zcluster.shipping.setup.ownership.data_flow import (
+    Budget,
+    Origin,
+    Routine,
+    Search,
+    Write,
+    parse_cell,
+    without_definitions,
+)
 from zcluster.shipping.setup.ownership.places import Kind, Value, attribute, class_of
 
 GETTERS_DEPTH_MAX: Final = 4
+EXPRESSIONS_MAX: Final = 100_000
+"""The budget of a pool for its submitted code, and again for the rest of the program. Each takes about a second."""
 
 
 class _Root(NamedTuple):
@@ -45,11 +56,14 @@ class Submitted:
     Attributes:
         count: grows with each new function or class.
         origins, names: see `Search`. They cover the code that was searched so far.
+        other_budget: for `writes_of_program`.
     """
 
     def __init__(self) -> None:
         self.origins: set[Origin] = set()
         self.names: set[str] = set()
+        self.other_budget = Budget(EXPRESSIONS_MAX)
+        self._budget = Budget(EXPRESSIONS_MAX)
         self._roots: list[_Root] = []
         self._keys: set[object] = set()
         self._methods: set[str] = set()
@@ -98,7 +112,7 @@ class Submitted:
     def search_from(self, start: int) -> tuple[list[Write], Search]:
         """Return the writes that the code has gained since `count` was `start`."""
         if start not in self._searches:
-            search, writes = Search(), []
+            search, writes = Search(self._budget), []
             search.methods |= self._methods
             for root in self._roots:
                 if root.code is None and issubclass(type(cls := root.reference()), type):
@@ -129,29 +143,39 @@ def _follow(search: Search, root: _Root) -> list[Write]:
     return []
 
 
-def writes_of_program(names: set[str], leads_to_data: Callable[[Value], bool]) -> list[Write]:
+def writes_of_program(
+    home: OwnModule, data: Any, names: set[str], leads_to_data: Callable[[Value], bool], budget: Budget
+) -> list[Write]:
     """Return the writes of all code that may get at some data, whether or not it was submitted.
+
+    They are incomplete if the budget is spent afterwards.
 
     Args:
         names: the names of the data.
         leads_to_data: tells the results of getters, whose callers are searched too.
     """
-    modules = outside.modules()
-    names = set(names)
+    modules = [] if budget.is_spent else outside.modules()
+    data_names, names = names, set(names)
+    sought = {id(data)}  # with its getters
     for _ in range(GETTERS_DEPTH_MAX):
-        search, writes, getters = Search(names), [], set()
+        search, writes, getters = Search(budget, names), [], set()
         for own in modules:
+            namespace = vars(own.module)
+            namesakes = {name for name in names if own is not home and id(namespace.get(name, data)) not in sought}
             for code in own.functions_naming(names):
-                outcome = search.run_as_written(code, vars(own.module))
+                if namesakes and names & names_in(code) <= namesakes & analyze(code).loads:
+                    continue  # it means its own module's globals
+                outcome = search.run_as_written(code, namespace)
                 writes += outcome.writes
                 if any(map(leads_to_data, outcome.results)):
                     getters.add(code.co_name)
+                    sought.add(id(namespace.get(code.co_name)))
         if getters <= names:
             break
         names |= getters
     for own in modules:
-        if not names.isdisjoint(own.defined):
-            outcome = search.run_top_level(own.tree.body, vars(own.module))
+        if own is not home and not data_names.isdisjoint(own.defined) and uses(own.code, "STORE_ATTR"):
+            outcome = search.run_top_level(without_definitions(own.tree.body), vars(own.module))
             writes += [write for write in outcome.writes if not write.target and not write.origin.name]
     cells = [parse_cell(cell) for cell in outside.cells() if any(name in cell for name in names)]
     for body in (script.current().body, *cells):
