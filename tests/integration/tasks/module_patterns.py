@@ -507,7 +507,7 @@ OF_THE_PROGRAM = {
         def step(n):
             global SOURCE
             SOURCE = n; read("a", refresh=True)
-        def task(n): return read("a") if n else None
+        def task(n): return read("a")
     """,
     "memo_in_a_field": """
         class Model:

@@ -357,3 +357,39 @@ def test_a_script_that_names_one_field_leaves_the_others_to_each_process(tmp_pat
         assert run(shop.task, 1) == (2, 5)
     """
     check(tmp_path, text, shop=OF_BOTH["fields"].source)
+
+
+ALIASES = """
+    import uuid
+    _aliases = {}
+    def alias(word):
+        if word not in _aliases: _aliases[word] = uuid.uuid4().hex
+        return _aliases[word]
+"""
+
+
+def test_a_memo_has_the_entries_from_before_its_function_s_first_submit(tmp_path):
+    text = "import shop; run(len, ''); first = shop.alias('a'); assert run(shop.alias, 'a') == first"
+    check(tmp_path, text, shop=ALIASES)
+
+
+def test_a_memo_that_the_script_names_gets_later_entries(tmp_path):
+    text = """
+        import shop
+        from shop import _aliases
+        run(shop.alias, "a"); later = shop.alias("b")
+        assert run(shop.alias, "b") == later
+    """
+    check(tmp_path, text, shop=ALIASES)
+
+
+def test_with_a_spent_budget_a_table_is_compared_and_a_memo_follows(tmp_path):
+    text = """
+        import shop, table
+        from zcluster.shipping.setup.ownership import tables
+        tables.TIME_SHARE_MAX = 1e-9
+        runner.program._setup._rules.submitted.other_budget.expressions = 0
+        run(shop.alias, "a"); run(table.task, 0); later = shop.alias("b"); table.step(1)
+        assert (run(table.task, 1), run(shop.alias, "b"), notices()) == (1, later, [])
+    """
+    check(tmp_path, text, shop=ALIASES, table=LOSING["table_changed_out_of_sight"])

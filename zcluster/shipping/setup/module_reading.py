@@ -307,11 +307,12 @@ class ModuleDescription:
             is_current = known.reached == (path in self._reached) and known.detector.all_unchanged()
             entry = known if is_current else None
         if entry is None:
-            if holding and not holding.has_start(path) and self._has_changed(path, value):
+            has_changed = holding is not None and not holding.is_starting and self._has_changed(path, value)
+            if holding and has_changed:
                 holding.note_change(path, self._start_of(path))
             entry = self._new_entry(path, value, known.serial if known and known.value is value else next(serials))
             if holding:
-                holding.review(entry)
+                holding.review(entry, has_changed)
         self.entries[path] = entry
         self.reads += entry.reads
         self.detector.add(entry.detector)

@@ -571,7 +571,7 @@ class _Scope:
         if any(one.kind is Kind.COMPUTED and one.trail in self._looked_up for one in values):
             return False
         is_computed = not values or any(one.kind not in (Kind.ARGUMENT, Kind.EMPTY, Kind.ZERO) for one in values)
-        return is_computed and self._parameters_in(stored) <= self._parameters_in(key)
+        return is_computed and (self._parameters_in(stored) | self._omitted) <= self._parameters_in(key)
 
     def _parameters_in(self, node: ast.expr | None) -> set[str]:
         """Return the parameters on which an expression depends."""

@@ -87,11 +87,8 @@ class Holding:
         }
 
     # -- entries ------------------------------------------------------------------------------------------------------
-    def has_start(self, path: SlotPath) -> bool:
-        return self.is_starting or path in self._starts
-
     def note_change(self, path: SlotPath, start: Start) -> None:
-        self._starts[path] = start
+        self._starts.setdefault(path, start)
 
     def held_entry(self, path: SlotPath, value: Any) -> Entry | None:
         """Return the entry of an attribute that still belongs to each process."""
@@ -107,8 +104,8 @@ class Holding:
         self._stop_comparing(entry)
         return entry
 
-    def review(self, entry: Entry) -> None:
-        """Apply the rules to an entry that was just read."""
+    def review(self, entry: Entry, has_changed: bool) -> None:
+        """Apply the rules to an entry that was just read, either because it has changed or for newly submitted code."""
         path = entry.path
         self.held.pop(path, None)
         self._checks.pop(path, None)
@@ -122,9 +119,9 @@ class Holding:
             self._starts[path] = Start({})
             self._hold(entry, False)
         elif path in self._starts and _is_code(entry.value):
-            self._review_function(entry)
+            self._review_function(entry, has_changed)
         elif path in self._starts and _content(entry.slots, path) is not None:
-            settled = self._review_data(entry)
+            settled = self._review_data(entry, has_changed)
         if path not in self.held:
             self._compare_less(entry, settled)
 
@@ -147,7 +144,7 @@ class Holding:
         verdict = self._verdicts.setdefault(entry.path, {})[path] = self._rules.judge(self._subject(path))
         return verdict
 
-    def _review_function(self, entry: Entry) -> None:
+    def _review_function(self, entry: Entry, has_changed: bool) -> None:
         """Hold the cells, attributes and defaults of a function in which tasks keep data."""
         start = self._starts[entry.path].slots
         for path, slot in list(entry.slots.items()):
@@ -155,12 +152,12 @@ class Holding:
             if is_data and (start.setdefault(path, slot).data != slot.data or path in self._memos):
                 verdict = self._judge(entry, path)
                 if verdict.is_memo and self._has_frozen_values(path):
-                    self._hold_memo(entry, path)
+                    self._hold_memo(entry, path, has_changed)
                 elif verdict.own and not verdict.is_memo:
                     entry.slots[path] = start[path]
                     self._report(path, (), any(verdict.own.values()))
 
-    def _review_data(self, entry: Entry) -> list[Part]:
+    def _review_data(self, entry: Entry, has_changed: bool) -> list[Part]:
         """Hold an attribute, or parts of it. Return the parts whose further changes need no attention."""
         path = entry.path
         start, serial = self._starts[path]
@@ -178,7 +175,7 @@ class Holding:
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
         if verdict.is_memo and first is not None and not is_vacant:
-            self._hold_memo(entry, _content_path(entry.slots, path))
+            self._hold_memo(entry, _content_path(entry.slots, path), has_changed)
         elif verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
             self._hold(entry, any(verdict.own.values()))
         elif () in verdict.own and first is not None and not is_vacant and first.action is not Action.TOO_BIG:
@@ -195,9 +192,12 @@ class Holding:
         self._stop_comparing(entry)
         self._report(entry.path, (), deserves_notice)
 
-    def _hold_memo(self, entry: Entry, path: SlotPath) -> None:
+    def _hold_memo(self, entry: Entry, path: SlotPath, has_changed: bool) -> None:
         """Keep the program's new entries out of a memo. Once it removes or replaces one, runners must hear of it."""
-        first, present = self._starts[entry.path].slots.get(path), entry.slots[path]
+        start, present = self._starts[entry.path].slots, entry.slots[path]
+        if not has_changed and path not in self._memos:  # its function is new, and may as well get these entries
+            start[path] = present
+        first = start.get(path)
         if first is not None and parts.has_only_grown(self._memos.get(path, first.data), present.data):
             self._memos[path] = present.data
             entry.slots[path] = first

@@ -251,7 +251,9 @@ class _Trial:
         values = list(parts.find(self._subject.value, part).values()) if part else [self._subject.value]
         if part and not (values and is_data(self._subject.value, True)):
             return None
-        if Use.NEW_PROCESS in uses or self._is_made_with_library_object(part):
+        if Use.NEW_PROCESS in uses:
+            return self._has_other_writers(part)
+        if self._is_made_with_library_object(part):
             return False
         if Use.MEMO in uses and Use.ADD not in uses:
             if not part and Use.FIRST_USE not in uses and not self._has_other_writers(part):
