@@ -393,3 +393,15 @@ def test_with_a_spent_budget_a_table_is_compared_and_a_memo_follows(tmp_path):
         assert (run(table.task, 1), run(shop.alias, "b"), notices()) == (1, later, [])
     """
     check(tmp_path, text, shop=ALIASES, table=LOSING["table_changed_out_of_sight"])
+
+
+def test_a_memo_that_a_later_task_counts_in_gets_its_notice(tmp_path):
+    module = f"{ALIASES}    def count(): _aliases[0] = _aliases.get(0, 0) + 1"
+    text = """
+        import shop
+        run(shop.alias, "a"); shop.alias("b"); run(shop.alias, "a")
+        assert notices() == []
+        run(shop.count)
+        assert len(notices()) == 1
+    """
+    check(tmp_path, text, shop=module)

@@ -182,7 +182,7 @@ class Holding:
             self._hold(entry, verdict.own[()])
         elif () in verdict.own or (verdict.own and (is_rebound or first is None or first.action > Action.REBIND)):
             self._starts[path] = Start(dict(entry.slots), entry.serial)  # tasks have had no such object yet
-        elif verdict != FOLLOWS:
+        elif verdict.own or verdict.assigned:
             return self._hold_parts(entry, verdict)
         return []
 

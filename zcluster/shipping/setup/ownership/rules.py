@@ -1,11 +1,12 @@
 """Whose a value is, given who writes it and who names it. The first row that applies decides.
 
     the script, a cell or a test names it, or another module assigns it      follows the program
-    tasks write it under a condition on `getpid()`                           each process has its own
+    tasks write it beside `getpid()`, under a condition on that              each process has its own
     tasks make a library's object on first use, and no other code writes it  each process has its own
     tasks keep a memo in it, and no other code writes it                     each process has its own
     a list that only a constructor names                                     each process has its own
     tasks count in it, append to it or empty it                              each process has its own, with a notice
+    tasks test and set it beside such data, as a flag or a bound             each process has its own, with a notice
     tasks store under computed keys, and no other code writes it             each process has its own, with a notice
     anything else                                                            follows the program
 
@@ -152,7 +153,7 @@ class Rules:
                 is_due = True
         if is_due:
             verdict = _Trial(subject, finding.writes, self.submitted, writes, search).verdict()
-            finding.verdict, finding.moment = verdict._replace(own=verdict.own | finding.verdict.own), None
+            finding.verdict, finding.moment = verdict._replace(own=finding.verdict.own | verdict.own), None
         if finding.verdict.is_reset_by_others:
             finding.verdict = finding.verdict._replace(decisive=finding.verdict.decisive | self.submitted.names)
 
