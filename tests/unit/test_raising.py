@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from zcluster import errors, task_errors
-from zcluster.base.raising import copy_error, drop_tracebacks
+from zcluster.base.raising import copy_error, drop_traceback, drop_tracebacks
 
 KINDS = [
     kind
@@ -56,3 +56,13 @@ def test_all_origins_lose_their_tracebacks() -> None:
     context.__context__ = group
     drop_tracebacks(group)
     assert [error.__traceback__ for error in (group, member, cause, context)] == [None] * 4
+
+
+def test_a_user_s_exception_keeps_the_tracebacks_of_its_origins():
+    with pytest.raises(KeyError) as cause:
+        {}["key"]
+    with pytest.raises(ValueError, match="outer") as caught:
+        raise ValueError("outer") from cause.value
+    drop_traceback(caught.value)
+    assert caught.value.__traceback__ is None
+    assert caught.value.__cause__.__traceback__ is not None

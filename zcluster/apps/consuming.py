@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from zcluster.apps.contents import find_declarations
-from zcluster.base.raising import drop_tracebacks
+from zcluster.base.raising import drop_traceback
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
 from zcluster.databases.connections import connection_care, keep_sessions
@@ -196,7 +196,7 @@ class MemberLoop:
             self._tell(Note("committed"))
         else:
             self._tell(Note("failed", reason_of(attempt.error)))
-            drop_tracebacks(attempt.error)
+            drop_traceback(attempt.error)
 
     @contextmanager
     def _calling(self, batch: BaseBatch[Any], attempt: Attempt) -> Iterator[None]:

@@ -28,10 +28,15 @@ def copy_error(error: BaseException) -> BaseException:
     return copy
 
 
+def drop_traceback(error: BaseException) -> None:
+    """Let go of the frames of a user's exception. Its origins keep theirs, since a log record may show them later."""
+    BaseException.with_traceback(error, None)  # a frozen exception would refuse an assignment
+
+
 def drop_tracebacks(error: BaseException) -> None:
     """Let go of the frames of an exception, and of those of its origins."""
     for origin in origins(error):
-        BaseException.with_traceback(origin, None)  # a frozen exception would refuse an assignment
+        drop_traceback(origin)
 
 
 def origins(error: BaseException) -> Iterator[BaseException]:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
-from zcluster.base.raising import drop_tracebacks
+from zcluster.base.raising import drop_traceback
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs import records, transitions
@@ -328,7 +328,7 @@ class Journal:
             errors += self.fallbacks.handled_errors()
         for error in errors:
             if error is not None:
-                drop_tracebacks(error)
+                drop_traceback(error)
         self.raised = None
         vars(self).pop("steps", None)
         vars(self).pop("outcomes", None)

@@ -6,6 +6,7 @@ import dataclasses
 import inspect
 import typing
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from types import UnionType
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
@@ -84,7 +85,7 @@ def fields_of(annotation: Any) -> dict[str, Any]:
     if typing.get_origin(annotation) is not None or not isinstance(annotation, type):
         return {}
     if hasattr(annotation, "model_validate"):
-        return {name: field.annotation for name, field in getattr(annotation, "model_fields", {}).items()}
+        return _fields_of_model(annotation)
     is_record = dataclasses.is_dataclass(annotation) or hasattr(annotation, "__attrs_attrs__")
     if not is_record and not issubclass(annotation, msgspec.Struct | tuple | dict):
         return {}
@@ -93,6 +94,24 @@ def fields_of(annotation: Any) -> dict[str, Any]:
     except Exception as error:
         return {"": Unresolved(str(error), str(error))}
     return {name: hint for name, hint in hints.items() if typing.get_origin(hint) is not ClassVar}
+
+
+def _fields_of_model(model: Any) -> dict[str, Any]:
+    """Return the fields of a pydantic model. The type of its extra keys has the name ""."""
+    with suppress(Exception):
+        model.model_rebuild(raise_errors=False)  # until its first use, a model may have forward references
+    fields = {name: field.annotation for name, field in getattr(model, "model_fields", {}).items()}
+    with suppress(Exception):
+        if extra := typing.get_type_hints(model).get("__pydantic_extra__"):
+            fields[""] = extra
+    return fields
+
+
+def has_aliases(annotation: Any) -> bool:
+    """Return whether JSON may fill a field of a class under another name."""
+    if hasattr(annotation, "model_validate"):
+        return any(field.validation_alias for field in getattr(annotation, "model_fields", {}).values())
+    return not dataclasses.is_dataclass(annotation) or hasattr(annotation, "__pydantic_fields__")
 
 
 def inner_types(annotation: Any) -> list[Any]:
@@ -104,6 +123,8 @@ def inner_types(annotation: Any) -> list[Any]:
         return [typing.get_args(annotation)[0]]
     if origin is not None:
         return [origin, *typing.get_args(annotation)]
+    if isinstance(annotation, typing.ForwardRef):
+        return [Unresolved(annotation.__forward_arg__, "it is not defined")]
     if isinstance(annotation, dataclasses.InitVar):
         return [annotation.type]
     if isinstance(annotation, typing.TypeVar):

@@ -50,7 +50,7 @@ class Service(Declaration):
         from zcluster.services.deploy_warnings import annotation_warnings
 
         assert isinstance(target, type)
-        return annotation_warnings(target, self)
+        return annotation_warnings(target, self.name, public_methods(target), self.validation)
 
 
 @overload

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import PurePath
 from types import MethodType
@@ -15,7 +15,6 @@ import msgspec.inspect as kinds
 from zcluster.jobs.values import Converter
 from zcluster.services.annotations import Unresolved, resolved_signature
 from zcluster.services.batching import batching_of
-from zcluster.services.definition import Service, public_methods
 from zcluster.services.http_calls import CHOOSE_VALIDATION
 from zcluster.services.validation import Validation, Validator
 
@@ -26,23 +25,23 @@ _CONVERTED: Final = (
 )
 
 
-def annotation_warnings(cls: type, service: Service) -> Iterator[str]:
+def annotation_warnings(cls: type, service: str, names: Iterable[str], validation: Validation | None) -> Iterator[str]:
     """Name the parameters that are converted without the option `validate`, or that `validate=True` cannot check."""
-    methods = {name: _as_on_instance(cls, name) for name in public_methods(cls)}
-    if service.validation is Validation.ON:
+    methods = {name: _as_on_instance(cls, name) for name in names}
+    if validation is Validation.ON:
         for name, method in methods.items():
             validator = Validator(method, is_batched=batching_of(method) is not None)
             for parameter, reason in validator.unenforceable().items():
                 yield (
-                    f"{service.name}.{name}() rejects every JSON value for {parameter}, because validate=True cannot "
+                    f"{service}.{name}() rejects every JSON value for {parameter}, because validate=True cannot "
                     f"check its annotation: {reason}"
                 )
-    elif service.validation is None:
+    elif validation is None:
         converted = {name: _converted_parameters(method) for name, method in methods.items()}
         places = [f"{name}({', '.join(parameters)})" for name, parameters in converted.items() if parameters]
         if places:
             yield (
-                f"Through the gateway, the service {service.name} converts JSON to the annotated types in "
+                f"Through the gateway, the service {service} converts JSON to the annotated types in "
                 f"{', '.join(places)}, and passes it unchecked if it does not fit. {CHOOSE_VALIDATION}"
             )
 

@@ -17,6 +17,7 @@ from zcluster.services.annotations import (
     aliased_type,
     all_types,
     fields_of,
+    has_aliases,
     inner_types,
     is_union,
     metadata_of,
@@ -47,16 +48,23 @@ def may_fill_path(annotation: Any, value: Any) -> bool:
         return False
     inner = inner_types(annotation)
     if is_union(annotation):
-        is_content = type(value) is bytes and bytes in inner
+        is_content = type(value) is bytes and any(map(_is_bytes, inner))
         return not is_content and any(may_fill_path(member, value) for member in inner)
     if metadata_of(annotation) or aliased_type(annotation) is not None:
         return may_fill_path(inner[0], value)
     if typing.get_origin(annotation) in (list, Sequence) and type(value) is list:
         return any(may_fill_path(inner[1], item) for item in value)
     fields = fields_of(annotation)
-    if fields and type(value) is dict:  # an unknown key may be a field's alias
-        return any(key not in fields or may_fill_path(fields[key], item) for key, item in value.items())
+    if fields and type(value) is dict:
+        takes_other_keys = "" in fields or has_aliases(annotation)
+        return any(
+            may_fill_path(fields[key], item) if key in fields else takes_other_keys for key, item in value.items()
+        )
     return True
+
+
+def _is_bytes(annotation: Any) -> bool:
+    return annotation is bytes or (bool(metadata_of(annotation)) and inner_types(annotation)[0] is bytes)
 
 
 def is_path(converted: Any) -> bool:

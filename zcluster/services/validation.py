@@ -3,7 +3,8 @@
 Pydantic converts each argument, as in FastAPI. The converters of jobs take over if pydantic is not installed, or does
 not know an annotation. They are stricter. An annotation that neither can enforce in full takes no argument at all.
 
-DIFFERS from FastAPI: an unknown keyword is rejected, not dropped. And null is None where the annotation allows that.
+DIFFERS from FastAPI: an unknown keyword is rejected, not dropped. Any exception of a validator rejects the call.
+And null is None where the annotation allows that.
 """
 
 from __future__ import annotations
@@ -119,7 +120,7 @@ class _PydanticCheck(Check):
         except self._error_class as error:
             reasons = [_pydantic_reason(one) for one in error.errors()[:REASONS_MAX]]
             raise Misfit(", ".join(reasons)) from None
-        except (TypeError, ValueError, OverflowError) as error:  # from a validator that meets an unexpected type
+        except Exception as error:  # a validator may raise anything, and its message may quote the value
             raise Misfit(str(error)) from None
 
 
@@ -153,7 +154,7 @@ class _JobsCheck(Check):
             return value
         try:
             return fill_defaults(self._converter.decode(pack_atoms(value)))
-        except (msgspec.ValidationError, TypeError, ValueError, OverflowError) as error:
+        except Exception as error:  # also from the checks of an annotated class
             raise Misfit(str(error)) from None
 
 
@@ -215,6 +216,8 @@ def _choose_check(parameter: inspect.Parameter, is_batched: bool) -> Check:
         annotation = _item_annotation(annotation)
     if typing.get_origin(annotation) is abc.Iterable:  # pydantic would check the items only while the method runs
         annotation = GenericAlias(list, typing.get_args(annotation))
+    if any(one is abc.Iterable for one in all_types(annotation)):
+        raise _Unenforceable("the items of an inner Iterable would be checked too late; annotate it as list")
     parameter = parameter.replace(annotation=annotation)
     if annotation is Any and not _is_field(parameter.default):
         return Check(parameter)

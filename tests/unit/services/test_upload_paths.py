@@ -55,6 +55,19 @@ class Location:
     def __fspath__(self): ...
 
 
+class Early(pydantic.BaseModel):
+    inner: "Later"
+
+
+class Later(pydantic.BaseModel):
+    count: int = 0
+    source: Path = Path("usual")
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Path]
+
+
 ALONE = [
     *(Path, PurePosixPath, pydantic.FilePath, pydantic.NewPath, os.PathLike, os.PathLike[str], Location),
     *(Path | None, str | Path, int | Path, list[Path], set[Path], tuple[Path, ...], list[str | Path]),
@@ -64,6 +77,8 @@ ALONE = [
 NESTED = [
     *((annotation, OBJECT) for annotation in (Eager, Box[Path], Document, Tree, Options, dict[str, Path])),
     (Eager | Document, OBJECT),
+    (Early, b'{"inner": %b}' % OBJECT),
+    (Open, OBJECT),
     (list[Eager], b"[%b]" % OBJECT),
     (Tree, b'{"children": [%b]}' % OBJECT),
     (Pair, b'["/srv/private"]'),
@@ -95,6 +110,7 @@ def test_a_validator_makes_no_path_of_a_file():
 @pytest.mark.parametrize("validate", MODES)
 def test_a_file_that_fills_no_path_is_taken(validate):
     assert receiver_of(bytes | Path, validate)([[NAME]], {}, AS_UPLOAD) == {"file": NAME}
+    assert receiver_of(Later, validate)([[b'{"count": 1, "comment": "x"}']], {}, AS_UPLOAD)["file"]
     document = receiver_of(Document, validate)([[b'{"title": "tea"}']], {}, AS_UPLOAD)["file"]
     assert document == ({"title": "tea"} if validate is False else Document(title="tea"))
 

@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import pickle
 import re
+import traceback
 from collections.abc import Iterable
 from datetime import date
 from decimal import Decimal
@@ -287,3 +288,17 @@ def test_a_replica_names_the_option_at_its_first_conversion(caplog):
         receiver(["2030-01-02"])
     (message,) = caplog.messages
     assert re.search("converted .*: day. .*validate=False", message)
+
+
+def test_any_exception_of_a_validator_rejects_the_call_without_logging_the_value():
+    country = Annotated[str, pydantic.AfterValidator(lambda code: {"de": "Germany"}[code])]
+    with pytest.raises(RejectedCall) as caught:
+        Receiver(method_with(parameter("country", country)))(["secret"], {}, AS_JSON)
+    assert "secret" in caught.value.detail
+    assert "secret" not in "".join(traceback.format_exception(caught.value.with_traceback(None)))
+
+
+def test_an_inner_iterable_lets_no_unchecked_item_through():
+    assert "cannot check" in reason(
+        Receiver(method_with(parameter("rows", Iterable[int] | None))), [["a"]], {}, AS_JSON
+    )

@@ -9,6 +9,7 @@ neither, so the program describes it. Most modules here have a half for the clie
         module_reading     choosing them in the program, and noticing their changes
         module_values      describing the value of each
         module_reach       which of them a call reaches, and must compare
+        module_parts       the fields of a value that a runner keeps
         ownership/         which of them belong to each process, because tasks write them
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
         top_level          what the top of the script did with modules, read from its source

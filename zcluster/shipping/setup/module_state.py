@@ -38,7 +38,7 @@ from zcluster.shipping.pickling.placeholders import (
 )
 from zcluster.shipping.pickling.plain import plain_pickle
 from zcluster.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
-from zcluster.shipping.setup.ownership import parts
+from zcluster.shipping.setup import module_parts
 
 SlotPath = tuple[str | int, ...]
 """The way from a module to a value: names of attributes, and indexes of a function's cells."""
@@ -207,7 +207,7 @@ class ModuleApplier:
         self._lists: dict[SlotPath, list[Any]] = {}  # those that were refilled
         self._taken: set[SlotPath] = set()  # those whose data has differed from the program's
         self._warned: set[SlotPath] = set()
-        self._own_parts: dict[SlotPath, set[parts.Part]] = {}
+        self._own_parts: dict[SlotPath, set[module_parts.Part]] = {}
         self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
 
     def assign_constants(self, state: ModuleState) -> None:
@@ -232,7 +232,7 @@ class ModuleApplier:
         if not self._applied:
             self._applied = dict(self._matching_constants())
         self._due = {path: slot for path, slot in slots.items() if self._applied.get(path) != slot}
-        for path in [path for path in self._due if path[0] == parts.OWN_PARTS]:
+        for path in [path for path in self._due if path[0] == module_parts.OWN_PARTS]:
             self._applied[path] = self._due.pop(path)
             self._due[path[1:]] = slots[path[1:]]
 
@@ -339,10 +339,12 @@ class ModuleApplier:
         if previous is not None and has_base and (is_same or self.keep_ours):
             base = rebuild.load(previous.data)  # first, because loading a class by value updates it
         theirs = rebuild.load(slot.data)
-        own = self.state.slots.get((parts.OWN_PARTS, *path))
+        own = self.state.slots.get((module_parts.OWN_PARTS, *path))
         if own is None:
             self._own_parts.pop(path, None)
-        elif parts.keep(own.data, ours, base if is_same else ABSENT, theirs, self._own_parts.setdefault(path, set())):
+        elif module_parts.keep(
+            own.data, ours, base if is_same else ABSENT, theirs, self._own_parts.setdefault(path, set())
+        ):
             slot = slot._replace(merges=True)
         may_be_ours = is_same or ((bool(slot.mark) or not slot.address) and self._claim(ours, slot))
         is_other_kind = is_unavailable(theirs) and not is_same and slot.mark not in ("", mark_of(ours))

@@ -8,9 +8,9 @@ open, so most programs have no source read at all. What the search does not see 
 
     holding     keep the program's changes of such data out of a module's slots, and give the notice
     rules       the rules: whose is this value, given who writes and who names it?
+    writers     the submitted code, and the rest of the program
     outside     the names that the script, a notebook's cells and tests use
     data_flow   find the writes of some code, from its source
     places      what an expression stands for among the live objects; reading them runs none of their code
-    parts       fields inside a value: leaving them out in the program, keeping them in a runner
     tables      compare a long table only now and then
 """

@@ -19,12 +19,12 @@ from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.plain import plain_pickle
 from zcluster.shipping.pickling.value_types import ABSENT, is_frozen, own_attributes
-from zcluster.shipping.setup import own_modules
+from zcluster.shipping.setup import module_parts, own_modules
+from zcluster.shipping.setup.module_parts import OWN_PARTS, OwnParts, Part
 from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPath, value_at
 from zcluster.shipping.setup.module_values import Entry, serials
 from zcluster.shipping.setup.own_modules import OwnModule
-from zcluster.shipping.setup.ownership import outside, parts
-from zcluster.shipping.setup.ownership.parts import OWN_PARTS, OwnParts, Part
+from zcluster.shipping.setup.ownership import outside
 from zcluster.shipping.setup.ownership.places import COLLECTION_MODULES, COLLECTIONS, Step
 from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
 from zcluster.shipping.setup.ownership.tables import OccasionalCheck
@@ -174,7 +174,7 @@ class Holding:
         verdict = self._judge(entry, path)
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
-        if verdict.is_memo and first is not None and not is_vacant:
+        if verdict.is_memo and not is_vacant and present.action is not Action.KEEP:
             self._hold_memo(entry, _content_path(entry.slots, path), has_changed)
         elif verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
             self._hold(entry, any(verdict.own.values()))
@@ -198,7 +198,7 @@ class Holding:
         if not has_changed and path not in self._memos:  # its function is new, and may as well get these entries
             start[path] = present
         first = start.get(path)
-        if first is not None and parts.has_only_grown(self._memos.get(path, first.data), present.data):
+        if first is not None and module_parts.has_only_grown(self._memos.get(path, first.data), present.data):
             self._memos[path] = present.data
             entry.slots[path] = first
         else:
@@ -226,7 +226,7 @@ class Holding:
         outside.watch(entry.detector)
         for part in own:
             if verdict.own[part] and (path, part) not in self._reported:
-                self._report(path, part, parts.differs(part, described.start, entry.slots[inner].data))
+                self._report(path, part, module_parts.differs(part, described.start, entry.slots[inner].data))
         return [part for part in own if not verdict.own[part] or (path, part) in self._reported]
 
     # -- notices ------------------------------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ class Holding:
         dump = taken.dump if isinstance(taken, PickleSnapshot) else self._variables.fingerprint
         skipped = [*settled, *tables]
         with suppress(RuntimeError):  # another thread is changing the value, so all of it stays compared
-            rest = PickleSnapshot(taken.value, lambda data, keep: dump(parts.without(data, skipped), keep))
+            rest = PickleSnapshot(taken.value, lambda data, keep: dump(module_parts.without(data, skipped), keep))
             fields = value if issubclass(type(value), dict) else own_attributes(value)
             for part, table in tables.items():
                 entry.detector.add_part(functools.partial(dict.get, fields), part[0], table)
@@ -320,8 +320,10 @@ def _watched(value: Any, verdict: Verdict) -> list[Part] | None:
     holders = {part[:length] for part in verdict.assigned for length in range(len(part))}
     watched = set(verdict.assigned)
     for holder in holders:
-        for found in parts.find(value, holder).values() if holder else [value]:
-            watched.update((*holder, name) for name in verdict.decisive.intersection(parts.fields_of(found) or ()))
+        for found in module_parts.find(value, holder).values() if holder else [value]:
+            watched.update(
+                (*holder, name) for name in verdict.decisive.intersection(module_parts.fields_of(found) or ())
+            )
     return sorted(watched - (holders - verdict.assigned) - verdict.own.keys())
 
 

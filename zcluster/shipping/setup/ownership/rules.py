@@ -25,12 +25,13 @@ from zcluster.shipping import script
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.modules import MAIN_MODULES
 from zcluster.shipping.pickling.value_types import ABSENT, PLAIN
+from zcluster.shipping.setup import module_parts
+from zcluster.shipping.setup.module_parts import Part
 from zcluster.shipping.setup.module_state import SlotPath
 from zcluster.shipping.setup.module_values import is_data
 from zcluster.shipping.setup.own_modules import OwnModule
-from zcluster.shipping.setup.ownership import outside, parts
+from zcluster.shipping.setup.ownership import outside
 from zcluster.shipping.setup.ownership.data_flow import READS, Budget, Search, Use, Write
-from zcluster.shipping.setup.ownership.parts import Part
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
 from zcluster.text.notices import notify
@@ -249,11 +250,11 @@ class _Trial:
     def _judge_part(self, part: Part) -> bool | None:
         """Return None if the part follows the program, or else whether the program's change deserves a notice."""
         uses = self._uses(part)
-        values = list(parts.find(self._subject.value, part).values()) if part else [self._subject.value]
+        values = list(module_parts.find(self._subject.value, part).values()) if part else [self._subject.value]
         if part and not (values and is_data(self._subject.value, True)):
             return None
         if Use.NEW_PROCESS in uses:
-            return self._has_other_writers(part)
+            return type(values[0]) in PLAIN and self._has_other_writers(part)  # as in `_owner = None`, to start over
         if self._is_made_with_library_object(part):
             return False
         if Use.MEMO in uses and Use.ADD not in uses:
@@ -269,7 +270,7 @@ class _Trial:
         """Return the outermost holder of a part that tasks replace or add items to, or else the part."""
         for length in range(len(part)):
             holder = part[:length]
-            values = parts.find(self._subject.value, holder).values() if holder else [self._subject.value]
+            values = module_parts.find(self._subject.value, holder).values() if holder else [self._subject.value]
             makes_items = part[length] is None and any(isinstance(value, COUNTERS) for value in values)
             if makes_items or self._uses(holder) - {Use.FIRST_USE}:
                 while holder and holder[-1] is None:
@@ -344,7 +345,7 @@ class _Trial:
 
 def _defines_holder(subject: Subject, part: Part, write: Write) -> bool:
     """Return whether a write of a field stands in a module that defines the class of its object, or a base of it."""
-    holders = parts.find(subject.value, part[:-1]).values() if part[:-1] else [subject.value]
+    holders = module_parts.find(subject.value, part[:-1]).values() if part[:-1] else [subject.value]
     return any(cls.__module__ == write.origin.module for holder in holders for cls in type(holder).__mro__)
 
 
