@@ -606,6 +606,12 @@ OF_THE_PROGRAM = {
         def step(n): large()[7]["size"] = n
         def task(n): return _towns[7]["size"]
     """,
+    "long_table_changed_through_shared_rows": """
+        _rows = [{"price": 0} for _ in range(5000)]
+        _featured = _rows[4000:4003]
+        def step(n): _featured[0]["price"] = n
+        def task(n): return _rows[4000]["price"]
+    """,
     "long_table_changed_by_a_library": """
         import operator
         _words = [str(number) for number in range(5000)]

@@ -298,7 +298,7 @@ def test_a_growing_history_is_not_sent_again(tmp_path, place):
     check(tmp_path, text, shop=module)
 
 
-@pytest.mark.parametrize("table", ["_ROWS", "_data['rows']", "_index.rows"])
+@pytest.mark.parametrize("table", ["_ROWS", "_data['rows']", "_index.rows", "_grid[3]", "_loaded[:]"])
 def test_a_constant_table_is_compared_at_the_end_and_not_at_each_submit(tmp_path, table):
     module = f"""
         import os
@@ -308,8 +308,11 @@ def test_a_constant_table_is_compared_at_the_end_and_not_at_each_submit(tmp_path
                 return Row, ()
         class Index: pass
         def rows(): return [Row() for _ in range(3000)]
-        _data, _index = {{}}, Index()
-        {table} = rows()
+        _data, _index, _grid, _loaded = {{}}, Index(), [[]] * 5, []
+        def fill_table():
+            global _ROWS
+            {table} = rows()
+        fill_table()
         def task(): return len({table})
     """
     text = """
@@ -405,3 +408,27 @@ def test_a_memo_that_a_later_task_counts_in_gets_its_notice(tmp_path):
         assert len(notices()) == 1
     """
     check(tmp_path, text, shop=module)
+
+
+def test_a_late_change_is_reported_although_the_table_is_then_replaced(tmp_path):
+    module = f"{LOSING['table_changed_out_of_sight']}    def shorten(): global _data; _data = {{7: 9}}"
+    text = """
+        import shop
+        from zcluster.shipping.setup.ownership import tables
+        tables.TIME_SHARE_MAX = 1e-9
+        run(shop.task, 0); shop.step(1); run(shop.task, 1); shop.shorten()
+        assert (run(shop.task, 2), ["found late" in notice for notice in notices()]) == (9, [True])
+    """
+    check(tmp_path, text, shop=module)
+
+
+def test_a_library_s_object_from_before_its_function_s_first_submit_is_copied(tmp_path):
+    module = """
+        import json, os
+        _encoder = None
+        def indent():
+            global _encoder
+            if _encoder is None: _encoder = json.JSONEncoder(indent=os.urandom(8).hex())
+            return _encoder.indent
+    """
+    check(tmp_path, "import shop; run(len, ''); made = shop.indent(); assert run(shop.indent) == made", shop=module)

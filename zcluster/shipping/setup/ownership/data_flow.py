@@ -438,7 +438,7 @@ class _Scope:
             case ast.For() | ast.AsyncFor() | ast.While():
                 self._loop(node)
             case ast.withitem(context, target):
-                contexts = self.value(context)
+                contexts = self._act(context) if isinstance(context, ast.Call) else self.value(context)
                 entered = self._special(contexts, "__enter__") + self._special(contexts, "__aenter__")
                 self._special(contexts, "__exit__")
                 self._special(contexts, "__aexit__")
@@ -447,16 +447,17 @@ class _Scope:
             case _:
                 self._children(node)
 
-    def _act(self, call: ast.Call) -> None:
-        """Follow a call whose result is dropped, so that it is made for its effect."""
+    def _act(self, call: ast.Call) -> Values:
+        """Follow a call that is made for its effect: its result is dropped, or is entered by `with`."""
         start = len(self.writes)
-        self.value(call)
+        results = self.value(call)
         for position, write in enumerate(self.writes[start:], start):
             if write.use is Use.LEND and write.origin == self._origin:
                 self.writes[position] = write._replace(use=Use.ACT)
         if isinstance(call.func, ast.Attribute):
             self._change([one for one in self.value(call.func.value) if _is_of_library(one.thing)], Use.ACT)
             self._collect(call.func.value, [one for argument in call.args for one in self.value(argument)])
+        return results
 
     def _collect(self, collection: ast.expr, values: Values) -> None:
         """Note that a local collection may have been given these values."""

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
-from zcluster.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
+from zcluster.shipping.globals.changes import ChangeDetector, PickleSnapshot, Snapshot
 from zcluster.shipping.globals.variables import Variables
 from zcluster.shipping.pickling.mocks import is_mock
 from zcluster.shipping.pickling.plain import plain_pickle
@@ -25,9 +25,9 @@ from zcluster.shipping.setup.module_state import WRAPPERS, Action, Slot, SlotPat
 from zcluster.shipping.setup.module_values import Entry, serials
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
-from zcluster.shipping.setup.ownership.places import COLLECTION_MODULES, COLLECTIONS, Step
+from zcluster.shipping.setup.ownership.places import Step
 from zcluster.shipping.setup.ownership.rules import FOLLOWS, Rules, Subject, Verdict
-from zcluster.shipping.setup.ownership.tables import OccasionalCheck
+from zcluster.shipping.setup.ownership.tables import OccasionalCheck, long_tables
 from zcluster.text.notices import notify
 
 Slots = dict[SlotPath, Slot]
@@ -108,7 +108,8 @@ class Holding:
         """Apply the rules to an entry that was just read, either because it has changed or for newly submitted code."""
         path = entry.path
         self.held.pop(path, None)
-        self._checks.pop(path, None)
+        for check in self._checks.pop(path, ()):
+            check.finish()
         self._verdicts.pop(path, None)
         if not entry.reached or entry.assigned or is_mock(entry.value) or path in self._foreign:
             return
@@ -174,7 +175,10 @@ class Holding:
         verdict = self._judge(entry, path)
         is_vacant = first is None or first.data == _NONE
         is_inherited = not start and len(path) > 1
-        if verdict.is_memo and not is_vacant and present.action is not Action.KEEP:
+        is_library_object = verdict.own.get(()) is False and verdict.is_made_by_tasks and not verdict.checks_process
+        if is_library_object and not has_changed:  # its function is new, and may rely on the program's object
+            self._starts[path] = Start(dict(entry.slots), entry.serial)
+        elif verdict.is_memo and not is_vacant and present.action is not Action.KEEP:
             self._hold_memo(entry, _content_path(entry.slots, path), has_changed)
         elif verdict.own and is_vacant and (verdict.is_made_by_tasks or is_inherited):
             self._hold(entry, any(verdict.own.values()))
@@ -265,7 +269,7 @@ class Holding:
         value = entry.value
         if not settled and not entry.detector.big and not entry.rare.big:
             return
-        tables = {} if entry.path in self._changed and not settled else _long_tables(value)
+        tables = {} if entry.path in self._changed and not settled else long_tables(value)
         if tables:
             tables = {part: tables[part] for part in self._rules.constant_parts(self._subject(entry.path), tables)}
         if not settled and not tables:
@@ -325,16 +329,3 @@ def _watched(value: Any, verdict: Verdict) -> list[Part] | None:
                 (*holder, name) for name in verdict.decisive.intersection(module_parts.fields_of(found) or ())
             )
     return sorted(watched - (holders - verdict.assigned) - verdict.own.keys())
-
-
-def _long_tables(value: Any) -> dict[Part, Any]:
-    """Return the value if it is a long table, or else its fields that are."""
-    if _is_long(value):
-        return {(): value}
-    fields = value if type(value) is dict else own_attributes(value)
-    return {(name,): field for name, field in fields.copy().items() if type(name) is str and _is_long(field)}
-
-
-def _is_long(value: Any) -> bool:
-    kind = type(value)
-    return issubclass(kind, COLLECTIONS) and kind.__module__ in COLLECTION_MODULES and len(value) > LONG_ENTRIES

@@ -18,7 +18,7 @@ from __future__ import annotations
 import functools
 import sys
 import types
-from collections.abc import Collection, Iterable
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from zcluster.shipping import script
@@ -31,8 +31,9 @@ from zcluster.shipping.setup.module_state import SlotPath
 from zcluster.shipping.setup.module_values import is_data
 from zcluster.shipping.setup.own_modules import OwnModule
 from zcluster.shipping.setup.ownership import outside
-from zcluster.shipping.setup.ownership.data_flow import READS, Budget, Search, Use, Write
+from zcluster.shipping.setup.ownership.data_flow import READS, Budget, Origin, Search, Use, Write
 from zcluster.shipping.setup.ownership.places import CONSTRUCTORS, COUNTERS, Kind, Step, Trail, Value
+from zcluster.shipping.setup.ownership.tables import entries_of, is_collection
 from zcluster.shipping.setup.ownership.writers import Submitted, writes_of_program
 from zcluster.text.notices import notify
 
@@ -179,24 +180,30 @@ class Rules:
                 del own[part]
         return verdict._replace(own=own)
 
-    def constant_parts(self, subject: Subject, candidates: Collection[Part]) -> list[Part]:
-        """Return those of the parts that no code is seen to change, and that no cell or test names."""
+    def constant_parts(self, subject: Subject, candidates: dict[Part, Any]) -> list[Part]:
+        """Return those of the tables that no code is seen to change, and that no cell or test names."""
         names = _names_of(subject)
         if outside.is_test(subject.own) or _is_typed_in(subject) or any(map(outside.is_named_without_script, names)):
             return []
         try:
-            writes = _writes_to(subject, subject.writes_of_program(names, self.submitted.other_budget))
+            changed = self._changed_parts(subject, names, candidates)
+            for other in _sharing_rows(subject, candidates.values()):
+                if outside.is_named_without_script(other.name) or self._changed_parts(other, {other.name}, ()):
+                    return []
         except Exception:  # as in `judge`
             return []
         if self.submitted.other_budget.is_spent:
             return []
-        changed = []
-        for part, write in writes:
-            is_harmless = write.use is Use.LEND and write.origin.module not in MAIN_MODULES
-            is_replacement = not write.target and (not part or part in candidates)  # which each submit notices
-            if not is_harmless and not is_replacement and not _is_import(write):
-                changed.append(part)
         return [part for part in candidates if not any(_overlap(part, other) for other in changed)]
+
+    def _changed_parts(self, subject: Subject, names: set[str], tables: Container[Part]) -> list[Part]:
+        changed = []
+        for part, write in _writes_to(subject, subject.writes_of_program(names, self.submitted.other_budget)):
+            is_harmless = write.use is Use.LEND and write.origin.module not in MAIN_MODULES
+            is_replacement = not write.target and (not part or part in tables)  # which each submit notices
+            if not is_harmless and not is_replacement and not _runs_only_at_import(write.origin):
+                changed.append(part)
+        return changed
 
 
 class _Trial:
@@ -323,7 +330,7 @@ class _Trial:
         return _writes_to(self._subject, writes)
 
     def _is_by_other(self, write: Write) -> bool:
-        is_own_import = _is_import(write) and write.origin.module == self._subject.own.spec.name
+        is_own_import = write.origin == Origin(self._subject.own.spec.name, "")
         return write.use is not Use.LEND and write.origin not in self._submitted.origins and not is_own_import
 
     def _other_writes(self, part: Part) -> list[Write]:
@@ -349,8 +356,26 @@ def _defines_holder(subject: Subject, part: Part, write: Write) -> bool:
     return any(cls.__module__ == write.origin.module for holder in holders for cls in type(holder).__mro__)
 
 
-def _is_import(write: Write) -> bool:
-    return not write.origin.name and write.origin.module not in MAIN_MODULES
+def _runs_only_at_import(origin: Origin) -> bool:
+    """Return whether this is the top level of a module, or a function that nothing but such top levels names."""
+    name = origin.name
+    if origin.module in MAIN_MODULES or "." in name:
+        return False
+    if not name:
+        return True
+    if name in script.current().mentioned or not script.current().body:
+        return False
+    return not any(own.functions_naming({name}) for own in outside.modules())
+
+
+def _sharing_rows(subject: Subject, tables: Iterable[Any]) -> Iterator[Subject]:
+    """Yield the other globals that are rows of these tables, or collections of their rows."""
+    rows = {id(row) for table in tables for row in entries_of(table) if type(row) not in PLAIN}
+    for own in outside.modules() if rows else ():
+        for name, value in vars(own.module).copy().items():
+            entries = entries_of(value) if is_collection(value) and name[:2] != "__" else [value]
+            if value is not subject.value and (id(value) in rows or not rows.isdisjoint(map(id, entries))):
+                yield Subject(own, (name,), Step(id(vars(own.module)), name), value)
 
 
 def _writes_to(subject: Subject, writes: Iterable[Write]) -> list[tuple[Part, Write]]:

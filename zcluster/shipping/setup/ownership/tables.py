@@ -5,13 +5,45 @@ Each submit checks the table's identity and length. A change that keeps both is 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from zcluster.platform.clock import monotonic
-from zcluster.shipping.globals.changes import Snapshot, all_unchanged
+from zcluster.shipping.globals.changes import LONG_ENTRIES, Snapshot, all_unchanged
+from zcluster.shipping.pickling.value_types import own_attributes
+from zcluster.shipping.setup.module_parts import Part
+from zcluster.shipping.setup.ownership.places import COLLECTION_MODULES, COLLECTIONS
 from zcluster.text.notices import notify
 
 TIME_SHARE_MAX: Final = 0.05
+
+
+def long_tables(value: Any) -> dict[Part, Any]:
+    """Return the fields of a value that are long tables, or else the value if it is one."""
+    fields = value if type(value) is dict and len(value) <= LONG_ENTRIES else own_attributes(value)
+    tables: dict[Part, Any] = {}
+    for name, field in fields.copy().items():
+        if type(name) is str and _is_long(field):
+            tables[name,] = field
+    return tables or ({(): value} if _is_long(value) else {})
+
+
+def _is_long(value: Any) -> bool:
+    """Return whether a collection has more than LONG_ENTRIES entries, with those of the collections in it."""
+    count, collections = 0, [value]
+    for collection in filter(is_collection, collections):
+        count += len(collection)
+        if count > LONG_ENTRIES:
+            return True
+        collections += entries_of(collection)
+    return False
+
+
+def is_collection(value: Any) -> bool:
+    return issubclass(type(value), COLLECTIONS) and type(value).__module__ in COLLECTION_MODULES
+
+
+def entries_of(collection: Any) -> list[Any]:
+    return list(collection.values() if isinstance(collection, dict) else collection)
 
 
 class OccasionalCheck:
@@ -26,6 +58,7 @@ class OccasionalCheck:
         self._taken = taken
         self._subject = subject
         self._remedy = remedy
+        self._length = len(taken.value)
         self._due = 0.0
         self._is_unchanged = True
         self._was_skipped = False
@@ -41,8 +74,7 @@ class OccasionalCheck:
             began = monotonic()
             self._is_unchanged = all_unchanged([self._taken])
             self._due = began + (monotonic() - began) / TIME_SHARE_MAX
-            if self._was_skipped and not self._is_unchanged:
-                self._was_skipped = False
+            if self._was_skipped and not self._is_unchanged and len(self._taken.value) == self._length:
                 notify(
                     f"the program has changed the long table {self._subject} in a way that zcluster found late, so "
                     f"some tasks may have seen its earlier content. To have it compared at each submit, {self._remedy}"
