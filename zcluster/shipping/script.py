@@ -276,32 +276,6 @@ def _report_lost_setup(file: str, reason: str, remedy: str) -> None:
         notify(f"any set-up of libraries in {file} does not reach its tasks, because {reason}. {remedy}")
 
 
-def report_inner_script() -> None:
-    """Give a notice if the program runs a further script that may set up libraries, and has not made it `__main__`."""
-    main = namespace()
-    for frame in reversed(_main_frames()):
-        if frame.f_globals is main and frame.f_code.co_name == "<module>":
-            return
-        if _runs_script(frame):
-            file = frame.f_code.co_filename
-            if _may_set_up(file):
-                remedy = 'Run it with runpy.run_path(..., run_name="__main__"), or pass alter_sys=True to run_module'
-                _report_lost_setup(file, 'it is not sys.modules["__main__"]', remedy)
-            return
-
-
-@functools.cache
-def _may_set_up(file: str) -> bool:
-    """Return whether the unguarded top level of a script assigns an attribute or calls a method for its effect."""
-    try:
-        with open(file, "rb") as opened:
-            nodes = list(unguarded(parse(opened.read(), file).body))
-    except (OSError, SyntaxError, ValueError):
-        return False
-    calls = [node.value for node in nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)]
-    return any(assigned_paths(nodes)) or any(isinstance(call.func, ast.Attribute) for call in calls)
-
-
 @functools.cache
 def _started() -> float:
     """Return a time shortly before the start of this process."""

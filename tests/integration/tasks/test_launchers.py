@@ -71,21 +71,8 @@ def test_the_set_up_outlasts_the_top_level_of_a_profiled_script(tmp_path: Path) 
     assert script(tmp_path, text, "-m", "cProfile", "-o", "profile", "-m", "script") == "[1;2]\n[1;2]\n"
 
 
-def test_a_launcher_of_the_program_that_stays_main_gets_one_notice(tmp_path: Path) -> None:
-    output = script(tmp_path, PROGRAM, "-W", "error", "-c", RUN_MODULE.format(False))
-    assert output.count("does not reach its tasks") == 1
-    assert "alter_sys=True" in output
+def test_a_launcher_of_the_program_may_make_its_script_main(tmp_path: Path) -> None:
     assert script(tmp_path, PROGRAM, "-c", RUN_MODULE.format(True)) == RIGHT
-
-
-def test_a_script_without_set_up_needs_no_notice(tmp_path: Path) -> None:
-    (tmp_path / "inner.py").write_text("print(run(abs, -1))")
-    text = """
-        import runpy
-        sys.stderr = sys.stdout
-        runpy.run_module("inner", {"run": run}, "__main__")
-    """
-    assert script(tmp_path, text) == "1\n"
 
 
 def test_a_script_that_has_left_its_directory_gets_a_notice(tmp_path: Path) -> None:

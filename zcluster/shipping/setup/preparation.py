@@ -310,7 +310,6 @@ class SetupDescriber:
             for name, state in received_states.items():
                 self._assigned.setdefault(name, set()).update(p for p, slot in state.slots.items() if slot.assigned)
             return None
-        script.report_inner_script()
         source = script.current()
         line = source.current_line()
         begun = sum(statement.lineno < line for statement in source.body)
