@@ -107,7 +107,7 @@ LOCAL = _paths(
     tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
     tasks.worker.spares shipping.setup.own_modules.known shipping.setup.ownership.data_flow
     shipping.setup.ownership.holding shipping.setup.ownership.outside shipping.setup.ownership.places
-    shipping.setup.ownership.rules shipping.setup.ownership.writers
+    shipping.setup.ownership.rules shipping.setup.ownership.tables shipping.setup.ownership.writers
     """
 )
 """The places whose records and functions never leave their process."""

@@ -68,12 +68,12 @@ def retire(link: Link, *, unlimited: bool) -> None:
                 return
             if monotonic() >= notice_at:
                 notice_at = float("inf")
-                _report_delay(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
+                _notify(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
                 if not unlimited:
                     return
 
 
-def _report_delay(workers: str, unlimited: bool) -> None:
+def _notify(workers: str, unlimited: bool) -> None:
     if unlimited:
         text = f"waiting for the clean-up on {workers}. {_CAUSE}, or left a thread or process running. Ctrl-C ends it"
     else:
