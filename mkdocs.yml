@@ -38,29 +38,29 @@ nav: # in the order of docs/README.md
       - docs/archive.md
       - docs/moving.md
       - docs/several-hosts.md
-      - docs/metrics.md
+      - docs/reference/metrics.md
       - docs/tracing.md
       - docs/sharing.md
       - docs/shared-data.md
       - docs/adapters.md
   - Testing and measuring:
       - docs/testing.md
-      - docs/your-process.md
+      - docs/reference/your-process.md
       - docs/faults.md
       - docs/checking.md
-      - docs/simulator.md
+      - docs/internals/simulator.md
       - docs/benchmarking.md
   - Reference:
-      - docs/python.md
-      - docs/task-state.md
-      - docs/reference.md
-      - docs/json.md
-      - docs/status.md
-      - docs/events.md
-      - docs/performance.md
+      - docs/reference/python.md
+      - docs/reference/task-state.md
+      - docs/reference/settings.md
+      - docs/reference/json.md
+      - docs/reference/status.md
+      - docs/reference/events.md
+      - docs/reference/performance.md
       - examples/README.md
-      - docs/glossary.md
-      - Python docstrings: # written by bin/docs from docs/python.md
+      - docs/reference/glossary.md
+      - Python docstrings: # written by bin/docs from docs/reference/python.md
           - reference/clusters-and-clients.md
           - reference/store.md
           - reference/coordination.md
@@ -71,10 +71,10 @@ nav: # in the order of docs/README.md
           - reference/testing.md
           - reference/errors.md
   - Internals:
-      - docs/ARCHITECTURE.md
-      - docs/extending.md
-      - docs/paxos.md
-      - docs/decisions.md
+      - docs/internals/architecture.md
+      - docs/internals/extending.md
+      - docs/internals/paxos.md
+      - docs/internals/decisions.md
       - benchmarks/README.md
       - CONTRIBUTING.md
 theme:

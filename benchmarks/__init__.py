@@ -1,1 +1,1 @@
-"""The measurements of docs/performance.md. `bin/benchmarks` runs them; README.md here says how."""
+"""The measurements of docs/reference/performance.md. `bin/benchmarks` runs them; README.md here says how."""

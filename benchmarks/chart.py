@@ -1,4 +1,4 @@
-"""The chart of docs/performance.md: the store's throughput by the number of callers."""
+"""The chart of docs/reference/performance.md: the store's throughput by the number of callers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Write the results into docs/performance.md, its chart and the README's headlines.
+"""Write the results into docs/reference/performance.md, its chart and the README's headlines.
 
 The pages keep their text. Only the part between `<!-- NAME -->` and `<!-- end -->` is generated, from results.json.
 After changing a table's layout, write them again with `python -m benchmarks.report`.
@@ -31,7 +31,7 @@ from benchmarks.scorecard import (
 )
 
 RESULTS = ROOT / "benchmarks" / "results.json"
-PAGE = ROOT / "docs" / "performance.md"
+PAGE = ROOT / "docs" / "reference" / "performance.md"
 PICTURE = PAGE.with_suffix(".svg")
 README = ROOT / "README.md"
 BLOCK = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -217,7 +217,7 @@ def rounded(rate: float) -> str:
 
 def headlines(results: Results) -> str:
     """Return the README's paragraph, with a sentence for each main figure that was measured."""
-    link = "[Performance](docs/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
+    link = "[Performance](docs/reference/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
     measured = merged(results, results)
     systems = {OWN: "on three nodes", ONE_NODE: "on one node", ETCD: "on etcd", REDIS: "on a single Redis"}
     rates = []

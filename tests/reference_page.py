@@ -1,4 +1,4 @@
-"""Parse the tables of docs/reference.md and the fields of docs/json.md."""
+"""Parse the tables of docs/reference/settings.md and the fields of docs/reference/json.md."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-DOCS: Final = Path(__file__).parents[1] / "docs"
-PAGE: Final = (DOCS / "reference.md").read_text()
+DOCS: Final = Path(__file__).parents[1] / "docs" / "reference"
+PAGE: Final = (DOCS / "settings.md").read_text()
 JSON_PAGE: Final = (DOCS / "json.md").read_text()
 
 BOLD: Final = re.compile(r"\*\*`?(.+?)`?\*\*")

@@ -3,7 +3,7 @@
     logs/events.jsonl    one JSON object per line, in write order; rotated to `events.jsonl.1` like the logs
 
 Every event has `time_ms` (wall clock), `monotonic_ns` (time since boot, the same for all processes) and `event`. Most
-have `node`, or `process` and `pid`. The other fields depend on the event: see docs/events.md.
+have `node`, or `process` and `pid`. The other fields depend on the event: see docs/reference/events.md.
 
 Servers write in the background: `EventLog.record` only queues the event, and a thread writes it. Each line is a single
 append, so lines from different processes do not interleave. Events that cannot be written (a full disk, a full queue)

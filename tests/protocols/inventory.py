@@ -80,7 +80,7 @@ PROTOCOLS = (
     Protocol(
         "cluster",
         wire.VERSION,
-        "start a cluster version, as docs/extending.md describes",
+        "start a cluster version, as docs/internals/extending.md describes",
         encoded=_paths("base config consensus coordination machines node objects streams supervisor system transport"),
         whole=_paths("base.wire"),
     ),

@@ -21,7 +21,7 @@ PACKAGES = sorted(path.parent.name for path in PACKAGE.glob("*/__init__.py"))
 PAGES = [
     ROOT / "README.md",
     ROOT / "CONTRIBUTING.md",
-    *sorted(ROOT.glob("docs/*.md")),
+    *sorted(ROOT.glob("docs/**/*.md")),
     *sorted(ROOT.glob("[!.]*/README.md")),
 ]
 CLIENT_ATTRIBUTES = (
@@ -101,7 +101,7 @@ def test_files_exist(page: Path) -> None:
     assert [path for path in named if not any(any(base.glob(path)) for base in (ROOT, PACKAGE, page.parent))] == []
 
 
-@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/*.md")), ids=lambda page: page.name)
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/**/*.md")), ids=lambda page: str(page.relative_to(ROOT)))
 def test_classes_and_functions_exist(page: Path) -> None:
     """Every class name, `Class.member` and `function(` in backticks occurs in the source."""
     patterns = [r"`([A-Z][a-z]+[A-Z]\w+)[`(]", r"`([A-Z][a-z]\w+\.\w+)[`(]", r"`((?:\w+\.)*\w+)\("]
@@ -121,7 +121,7 @@ def definitions(path: Path) -> set[str]:
 
 
 def test_each_step_of_the_tour_is_in_the_file_that_it_names() -> None:
-    page = (ROOT / "docs" / "ARCHITECTURE.md").read_text()
+    page = (ROOT / "docs" / "internals" / "architecture.md").read_text()
     steps = re.findall(r"^\| `([\w/]+\.py)` \| ((?:`[\w.]+`(?:, )?)+)", page, re.MULTILINE)
     assert len(steps) > 30
     named = [(file, name) for file, names in steps for name in re.findall(r"[\w.]+", names)]
@@ -133,7 +133,8 @@ def test_service_of_the_extension_guide_works(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(operations, "_reserved", list(operations._reserved))
     monkeypatch.setattr(operations, "_rows", {})
     names: dict[str, Any] = {}
-    exec(re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "extending.md").read_text(), re.DOTALL)[0], names)
+    page = (ROOT / "docs" / "internals" / "extending.md").read_text()
+    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], names)
     add, total = names["ADD"].code, names["TOTAL"].code
     service = names["FEATURE"].new_service(config.Settings())
     service.set_version(wire.VERSION)

@@ -1,4 +1,4 @@
-"""docs/python.md lists the whole public API, and the internal members of its classes stay out of `help()`."""
+"""docs/reference/python.md lists the whole public API, and the internal members of its classes stay out of `help()`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REFERENCE = DOCS.public_names()
 PACKAGES = ("apps", "coordination", "jobs", "objects", "streams", "testing")
 NEED_EXTRAS = ("zcluster.django.", "zcluster.joblib.")
 """The names below these are not imported here. Building the site fails if one of them does not exist."""
-PAGES_ON_INTERNALS = ("ARCHITECTURE.md", "extending.md")
+PAGES_ON_INTERNALS = ("architecture.md", "extending.md")
 OPAQUE_RESULTS = {
     *("Bounded", "Lines", "Live", "Rows", "PlainSnapshot", "QueuedAppend"),  # only passed on, displayed or awaited
     *("Event", "Figures"),  # dictionaries
@@ -74,7 +74,7 @@ def test_every_exported_name_is_listed(package: str, listed: dict[str, object]) 
 
 def test_every_name_that_the_guides_import_is_listed(listed: dict[str, object]) -> None:
     imported = set()
-    for page in (ROOT / "docs").glob("*.md"):
+    for page in (ROOT / "docs").rglob("*.md"):
         if page.name not in PAGES_ON_INTERNALS:
             for names in re.findall(r"from zcluster[\w.]* import ([\w, ]+)", page.read_text()):
                 imported.update(names.strip().split(", "))

@@ -1,4 +1,4 @@
-"""docs/reference.md lists every setting, command, option, exit code and environment variable."""
+"""docs/reference/settings.md lists every setting, command, option, exit code and environment variable."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ def test_site_has_every_page_once(docs: ModuleType) -> None:
     docs.write_configuration()
     assert len(NAV) == len(set(NAV))
     assert [page for page in NAV if not (docs.SOURCE / page).exists()] == []
-    pages = [*docs.SOURCE.glob("docs/*.md"), *docs.SOURCE.glob("reference/*.md")]
+    pages = [*docs.SOURCE.glob("docs/**/*.md"), *docs.SOURCE.glob("reference/*.md")]
     assert {str(page.relative_to(docs.SOURCE)) for page in pages} <= set(NAV)
 
 

@@ -18,8 +18,8 @@ the system and says what to do instead. The packages of these systems are import
 
 To add an adapter, implement the backend of its part (`client.kv.backend`, `adapters.tasks.TaskAdapter` or
 `streams.backend`), open it from a `System` in `external`, and list its scheme there and in `ADAPTERS`. An adapter
-never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter. docs/extending.md has
-all the steps.
+never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter.
+docs/internals/extending.md has all the steps.
 """
 
 from __future__ import annotations

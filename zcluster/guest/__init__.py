@@ -7,5 +7,5 @@
     leaving    what happens when the last client closes
 
 This package imports nothing else of zcluster. The clock is in `platform.clock`, and signal handlers are in
-`client.shield`. docs/your-process.md lists all that zcluster changes in a program.
+`client.shield`. docs/reference/your-process.md lists all that zcluster changes in a program.
 """

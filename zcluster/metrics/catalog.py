@@ -1,4 +1,4 @@
-"""The table of all metrics. Tests check docs/metrics.md and examples/grafana against it."""
+"""The table of all metrics. Tests check docs/reference/metrics.md and examples/grafana against it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""zcluster changes nothing in a program but what docs/your-process.md lists, and undoes what that page says."""
+"""zcluster changes nothing in a program but what docs/reference/your-process.md lists, and undoes what it says."""
 
 import json
 import re
@@ -14,7 +14,7 @@ NEED_LINUX = {"ZMQbg", "userfaultfd"}
 
 def listed(heading):
     """Return the names in the first column of the table under a heading."""
-    section = (ROOT / "docs" / "your-process.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
+    section = (ROOT / "docs" / "reference" / "your-process.md").read_text().split(f"### {heading}\n")[1].split("\n#")[0]
     cells = re.findall(r"^\| (.*?) \|", section, re.MULTILINE)[2:]
     return {name.strip("`") for cell in cells for name in cell.split(", ")}
 

@@ -1,4 +1,4 @@
-"""docs/json.md lists every field that `--json` prints."""
+"""docs/reference/json.md lists every field that `--json` prints."""
 
 from __future__ import annotations
 

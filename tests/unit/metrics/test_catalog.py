@@ -9,7 +9,7 @@ from pathlib import Path
 from examples.grafana import make_board
 from zcluster.metrics.catalog import METRICS, sample_names
 
-PAGE = (Path(__file__).parents[3] / "docs" / "metrics.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "metrics.md").read_text()
 
 
 def test_manual_lists_every_metric() -> None:

@@ -12,7 +12,7 @@ import pytest
 from zcluster.base import problems as status
 from zcluster.base.problems import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "status.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "status.md"
 
 
 def test_examples_in_docstrings() -> None:

@@ -44,7 +44,7 @@ class FileLoop(Protocol):
     def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None: ...
 
     def report(self, event: str, **facts: Any) -> None:
-        """Record an event (see docs/events.md)."""
+        """Record an event (see docs/reference/events.md)."""
 
 
 class LocalFiles:
