@@ -27,6 +27,7 @@ import hashlib
 import re
 import shlex
 import stat
+from collections.abc import Mapping
 from pathlib import Path, PosixPath
 from typing import Any, Final, Literal, get_args
 
@@ -53,10 +54,17 @@ _INNER_SOCKETS: Final = "run/sockets"
 _SOCKET_NAME_MAX: Final = "actor-0123456789ab-4194304"
 Engine = Literal["raft", "paxos"]
 Balance = Literal["round_robin", "random", "least_loaded", "power_of_two"]
+"""The named balancing policies, of tasks and of services. Every other list of them is derived from this one."""
 Transport = Literal["ipc", "tcp"]
 Durability = Literal["fsync", "none"] | str  # or "interval:10ms", with any number: no type can say that
 ENGINES: Final[tuple[str, ...]] = get_args(Engine)
-BALANCERS: Final[tuple[str, ...]] = get_args(Balance)
+NAMED_BALANCERS: Final[tuple[str, ...]] = get_args(Balance)
+AUTO_BALANCE: Final = "auto"
+"""Places tasks for speed: it prefers warm workers, hands out short tasks in batches, and lends workers to clients."""
+BALANCERS: Final = (AUTO_BALANCE, *NAMED_BALANCERS)
+STORED_AUTO_BALANCE: Final = "round_robin"
+"""The name of `auto` up to 0.6.0; see `to_stored`."""
+_NAMED_MARK: Final = "balance_is_named"
 FALLBACK_BALANCE: Final = "least_loaded"
 """Places the tasks for which a user's policy fails."""
 TRANSPORTS: Final[tuple[str, ...]] = get_args(Transport)
@@ -80,7 +88,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     engine: str = "raft"
     accept_quorum: int = 0  # Paxos: how many nodes accept a write before it counts (phase-2 quorum); 0: a majority
     durability: str = "fsync"
-    balance: str = "round_robin"  # one of BALANCERS, or "module:function"
+    balance: str = AUTO_BALANCE  # one of BALANCERS, or "module:function"
     transport: str = "ipc"
     group: str = ""  # the Unix group whose members may connect, by name or number; empty: only the owner may
     preferred_leader: str = ""  # a node's name: it leads whenever it can
@@ -323,6 +331,15 @@ def highest_value(setting: str) -> int:
     return _RANGES[setting][1]
 
 
+def balance_name(given: str) -> str:
+    """Return a built-in policy's name with underscores. Any other value is returned unchanged.
+
+    >>> balance_name("power-of-two"), balance_name("my-policies:first")
+    ('power_of_two', 'my-policies:first')
+    """
+    return next((name for name in BALANCERS if given == name.replace("_", "-")), given)
+
+
 def _check_balance(balance: object) -> None:
     """Check the form of the setting. `tasks.balancing` checks that a user's policy exists.
 
@@ -374,6 +391,8 @@ def make_settings(**values: Any) -> Settings:
     unknown = sorted(set(values) - set(Settings.__struct_fields__))
     if unknown:
         raise InvalidInput(f"unknown setting {unknown[0]!r}; known: {', '.join(Settings.__struct_fields__)}")
+    if "balance" in values:
+        values["balance"] = balance_name(values["balance"])
     for name, value in values.items():
         if name in _RANGES:
             low, high = _RANGES[name]
@@ -399,6 +418,28 @@ def make_settings(**values: Any) -> Settings:
     if settings.heartbeat_ms * 3 > settings.election_timeout_ms:
         raise InvalidInput("heartbeat_ms must be at most a third of election_timeout_ms")
     return settings
+
+
+def to_stored(settings: Settings) -> dict[str, Any]:
+    """Return settings as `cluster.json` and backups hold them.
+
+    Up to 0.6.0, the default was called `round_robin` and did what `auto` does. So `auto` is stored under that name,
+    which all releases run alike, and the named policy has a mark.
+    """
+    stored = msgspec.structs.asdict(settings)
+    if settings.balance == STORED_AUTO_BALANCE:
+        stored[_NAMED_MARK] = True
+    elif settings.balance == AUTO_BALANCE:
+        stored["balance"] = STORED_AUTO_BALANCE
+    return stored
+
+
+def from_stored(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Reverse `to_stored`. Settings that only a newer release knows are left out."""
+    known = {name: value for name, value in stored.items() if name in Settings.__struct_fields__}
+    if known.get("balance") == STORED_AUTO_BALANCE and not stored.get(_NAMED_MARK):
+        known["balance"] = AUTO_BALANCE
+    return known
 
 
 def check_accept_quorum(settings: Settings) -> None:
@@ -629,7 +670,7 @@ def _encode(spec: ClusterSpec) -> bytes:
     stored = msgspec.to_builtins(spec)
     initial_limits = stored.pop("initial_limits")
     stored["changed_limits"] = {name: getattr(spec.settings, name) for name in initial_limits}
-    stored["settings"].update(initial_limits)
+    stored["settings"] = to_stored(spec.initial_settings)
     return msgspec.json.format(msgspec.json.encode(stored), indent=2)
 
 
@@ -641,8 +682,12 @@ def _decode(text: str) -> ClusterSpec:
         TypeError: `changed_limits` names an unknown setting.
     """
     spec = msgspec.json.decode(text, type=ClusterSpec)
-    changed_limits = msgspec.convert(msgspec.json.decode(text).get("changed_limits", {}), dict[str, int])
-    return spec.with_settings(msgspec.structs.replace(spec.settings, **changed_limits))
+    stored = msgspec.json.decode(text)
+    initial = msgspec.convert(from_stored(stored["settings"]), Settings)
+    changed_limits = msgspec.convert(stored.get("changed_limits", {}), dict[str, int])
+    return msgspec.structs.replace(spec, settings=initial).with_settings(
+        msgspec.structs.replace(initial, **changed_limits)
+    )
 
 
 def decode_text(raw: bytes) -> str:

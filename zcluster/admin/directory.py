@@ -205,10 +205,11 @@ def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple
     Raises:
         InvalidInput: A given setting is unknown, or its value is invalid.
     """
-    make_settings(**{**msgspec.structs.asdict(settings), **given})
+    asked = make_settings(**{**msgspec.structs.asdict(settings), **given})
     if given.get("accept_quorum"):
         config.check_accept_quorum(msgspec.structs.replace(settings, **given))
-    return {k: (getattr(settings, k), v) for k, v in given.items() if getattr(settings, k) != v}
+    pairs = {name: (getattr(settings, name), getattr(asked, name)) for name in given}
+    return {name: (current, wanted) for name, (current, wanted) in pairs.items() if current != wanted}
 
 
 def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any]], *, running: bool) -> None:
@@ -274,7 +275,7 @@ def balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...
     and this process's own are added when a policy is given or none are stored.
     """
     stored = spec.settings.balance if spec is not None else Settings().balance
-    if (given or stored) in config.BALANCERS:
+    if config.balance_name(given or stored) in config.BALANCERS:
         return ()
     earlier = spec.balance_paths if spec is not None and given in (None, stored) else ()
     if earlier and given is None:

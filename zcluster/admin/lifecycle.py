@@ -32,7 +32,7 @@ from zcluster.admin.directory import (
 from zcluster.admin.gateway import GATEWAY_SETTINGS, start_gateway, wait_gateway
 from zcluster.admin.operations import Progress, look, wait_healthy
 from zcluster.admin.settings import change_setting
-from zcluster.config import ClusterSpec, find_directory, load_spec, make_settings
+from zcluster.config import AUTO_BALANCE, STORED_AUTO_BALANCE, ClusterSpec, find_directory, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
 from zcluster.platform.clock import monotonic
 from zcluster.status.plain import plain
@@ -98,6 +98,8 @@ def up(
             spec = load_spec(directory)
             different = differences(spec.settings, settings_given)
             changes = [setting for setting in (*GATEWAY_SETTINGS, "archive") if different.pop(setting, None)]
+            if different.get("balance") == (AUTO_BALANCE, STORED_AUTO_BALANCE):
+                del different["balance"]  # scripts for 0.6.0 name its default; the command warns
             if different:
                 refuse_differences(spec, different, running=True)
         if progress is not None:

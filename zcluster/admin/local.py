@@ -101,9 +101,9 @@ class LocalCluster(Cluster):
         workers: number of workers per node. Default: 1.
         engine: the consensus protocol, raft (default) or paxos. With paxos, the setting `accept_quorum` is the number
             of nodes that must accept a write, by default a majority; a new proposer needs nodes - accept_quorum + 1.
-        durability: when writes are synced to disk: fsync (default), interval:10ms or none.
-        balance: how tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two, or
-            "module:function" for a policy of your own (see `zcluster.tasks.balancing`).
+        durability: when writes are synced to disk: fsync (default), interval:10ms (buffered writes) or none.
+        balance: how tasks are spread over workers: auto (default), a named policy of `config.Balance` such as
+            round_robin, or "module:function" for a policy of your own (see `zcluster.tasks.balancing`).
         transport: ipc (default), or tcp (127.0.0.1, encrypted).
         data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. That one changes
             only the settings that it is given, except that it has workers unless it says `workers=0`. Default: a

@@ -45,7 +45,7 @@ from zcluster.archive.replay import replayed
 from zcluster.archive.target import as_archive
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import MS
-from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
+from zcluster.config import ClusterSpec, NodeSpec, Settings, from_stored, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, StorageError
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
@@ -200,11 +200,7 @@ def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
     The group is left out, because its name or number may stand for other users here. So are the gateway's
     port and the archive, which belong to the original.
     """
-    return {
-        key: value
-        for key, value in settings.items()
-        if key in Settings.__struct_fields__ and key not in ("group", "gateway", "archive")
-    }
+    return {key: value for key, value in from_stored(settings).items() if key not in ("group", "gateway", "archive")}
 
 
 # -- a cluster whose replicas begin with a given state ----------------------------------------------------------------

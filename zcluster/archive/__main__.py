@@ -78,7 +78,7 @@ class LocalHost:
         return f"{self._spec.cluster_id}/{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(4)}"
 
     def setup(self) -> Setup:
-        settings = msgspec.json.decode(msgspec.json.encode(config.load_spec(self._spec.path).settings))
+        settings = config.to_stored(config.load_spec(self._spec.path).settings)
         return Setup(time_ms=self.wall_ms(), settings=settings, deployments=redeploy.for_manifest(self._spec.path))
 
     def load_ledger(self) -> Ledger | None:

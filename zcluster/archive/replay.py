@@ -23,7 +23,7 @@ from zcluster.archive.reading import Tell, checking, open_base, read_entries, re
 from zcluster.archive.target import Target, open_target
 from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt
 from zcluster.base.types import Configuration, Index, SnapshotMeta
-from zcluster.config import Settings
+from zcluster.config import Settings, from_stored
 from zcluster.errors import DamagedBackup
 from zcluster.node.backup import SeedState, apply_whole, from_backup
 from zcluster.node.replica import Applied
@@ -53,8 +53,7 @@ class Replay:
 
     def __init__(self, source: Source, backup: Backup, segments: Path) -> None:
         manifest = backup.manifest
-        known = {name: value for name, value in manifest.settings.items() if name in Settings.__struct_fields__}
-        self.machine = from_backup(backup, msgspec.convert(known, Settings)).machine
+        self.machine = from_backup(backup, msgspec.convert(from_stored(manifest.settings), Settings)).machine
         meta = SnapshotMeta(manifest.index, manifest.epoch, Configuration(), manifest.log_time_ms)
         self._applied = Applied(self.machine, meta)
         self._entry_ms = manifest.log_time_ms

@@ -23,6 +23,7 @@ from zcluster.cli.backup import (
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_moment, quota_option
+from zcluster.cli.shared.settings import BALANCE_CHOICES, warn_of_unused
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
@@ -48,12 +49,10 @@ if TYPE_CHECKING:
     metavar="N",
     help="Paxos only: number of nodes that must accept a write; 0: a majority.",
 )
-@click.option("--durability", metavar="MODE", help="When writes are synced to disk: fsync, interval:10ms, none.")
 @click.option(
-    "--balance",
-    metavar="POLICY",
-    help="How tasks are spread over workers: round_robin, random, least_loaded, power_of_two, module:function.",
+    "--durability", metavar="MODE", help="When writes are synced to disk: fsync, interval:10ms (buffered writes), none."
 )
+@click.option("--balance", metavar="POLICY", help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}.")
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
 @quota_option
 @click.option("--streams", metavar="ADDRESS", help="With -c etcd://…: the NATS that gets the streams.")
@@ -96,7 +95,6 @@ def restore(
     from zcluster.adapters import is_address
     from zcluster.admin import redeploy
     from zcluster.archive.history import Moment, time_text
-    from zcluster.cli.shared.settings import warn_of_unused
     from zcluster.cli.shared.startup import show_ending
 
     given = {name: value for name, value in flags.items() if value is not None}

@@ -12,8 +12,14 @@ import click
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.archiving import watching_previous_archive
-from zcluster.cli.shared.arguments import DURATION, quota_option
-from zcluster.cli.shared.settings import gather, warn_of_misspelt_variables, warn_of_unused
+from zcluster.cli.shared.arguments import DURATION, Size, quota_option
+from zcluster.cli.shared.settings import (
+    BALANCE_CHOICES,
+    gather,
+    parse_value,
+    warn_of_misspelt_variables,
+    warn_of_unused,
+)
 from zcluster.cli.shared.startup import StepReporter, show_ending
 from zcluster.cli.up_foreground import run_in_foreground
 
@@ -28,6 +34,8 @@ SETTING_FLAGS: Final = (
     "engine",
     "accept_quorum",
     "durability",
+    "checkpoint_bytes",
+    "checkpoint_seconds",
     "balance",
     "transport",
     "group",
@@ -50,13 +58,27 @@ SETTING_FLAGS: Final = (
     help="Paxos only: number of nodes that must accept a write (default: a majority).",
 )
 @click.option(
-    "--durability", metavar="MODE", help="When writes are synced to disk: fsync (default), interval:10ms, none."
+    "--durability",
+    metavar="MODE",
+    help="When writes are synced to disk: fsync (default; before each answer), interval:10ms (buffered writes; a "
+    "power cut can lose the last interval), none.",
+)
+@click.option(
+    "--checkpoint-bytes",
+    type=Size(),
+    metavar="SIZE",
+    help="Write a checkpoint, and trim the log, after this much log (default 8M).",
+)
+@click.option(
+    "--checkpoint-seconds",
+    metavar="TIME",
+    help="Also write a checkpoint this often, if anything has changed (default 300); 0: by size only.",
 )
 @click.option(
     "--balance",
     metavar="POLICY",
-    help="How tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two, or your own "
-    "module:function.",
+    help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest; any "
+    "other policy places every task.",
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
 @click.option(
@@ -114,6 +136,8 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
 
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
     """
+    if flags["checkpoint_seconds"] is not None:
+        flags["checkpoint_seconds"] = parse_value("checkpoint_seconds", flags["checkpoint_seconds"])
     data = None
     if flags["kv"] is not None or flags["streams"] is not None or flags["own_data"]:
         from zcluster.cli.up_data import plan_change
@@ -151,6 +175,12 @@ def _start(
         cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app), measured=app.json, data=data)
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
+    if given.get("balance") not in (None, cluster.spec.settings.balance):
+        app.warn(
+            f"the running cluster keeps the policy {cluster.spec.settings.balance}. To have {given['balance']} place "
+            f"every task: {app.command} config set balance {given['balance']}"
+        )
+        unused = [*unused, "balance"]
     if not report["already_running"]:
         _tell_of_group(app, cluster)
     app.emit({**report, "unused_settings": unused})

@@ -23,7 +23,7 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt, ReadFile
 from zcluster.base.types import Configuration, Entry, Identity, Index, SnapshotMeta, Term
-from zcluster.config import FORMAT, ClusterSpec, Settings
+from zcluster.config import FORMAT, ClusterSpec, Settings, to_stored
 from zcluster.errors import Conflict, Corrupt, StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.service import Unfinished
@@ -120,7 +120,7 @@ def manifest_of(
         revision=summary.revision,
         keys=summary.keys,
         log_time_ms=meta.log_time_ms,
-        settings=msgspec.structs.asdict(spec.settings),
+        settings=to_stored(spec.settings),
     )
 
 

@@ -11,7 +11,7 @@ from zcluster.actors.handle import has_async_methods, method_names
 from zcluster.apps.parts import Declaration, Host, Part, declaration_of, declare
 from zcluster.base.signatures import read_signature
 from zcluster.base.types import SECOND
-from zcluster.config import BALANCERS, Balance
+from zcluster.config import NAMED_BALANCERS, Balance, balance_name
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer, checked_limit, checked_name
 from zcluster.services.batching import batching_of
@@ -98,7 +98,7 @@ def service(
             the gateway passes them untouched. By default it converts those that fit, and passes the others.
         replicas: their number, or the range (fewest, most) in which it follows the load.
         retries: how often a call is sent again after its replica has died during it.
-        balance: how a call's replica is chosen; one of the router's policies.
+        balance: how a call's replica is chosen; one of the router's named policies.
         max_calls: a call fails with Busy while the service has so many unanswered calls.
         max_ongoing: the most calls that a replica has begun and not finished, including generators and the items of
             batches. Further calls wait for any replica.
@@ -171,8 +171,9 @@ def _check_class(cls: object) -> None:
 
 
 def _checked_interface(cls: type, max_ongoing: int, retries: object, balance: str, max_calls: object) -> Interface:
-    if balance not in BALANCERS:
-        raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, not {balance!r}")
+    balance = balance_name(balance)
+    if balance not in NAMED_BALANCERS:
+        raise InvalidInput(f"balance must be one of {', '.join(NAMED_BALANCERS)}, not {balance!r}")
     return Interface(
         {method: _window(getattr(cls, method), max_ongoing) for method in public_methods(cls)},
         checked_integer("retries", retries, 0),

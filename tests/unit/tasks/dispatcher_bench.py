@@ -32,13 +32,14 @@ A, B = 101, 102  # clients
 class Bench:
     """A dispatcher, a clock, and what it said last."""
 
-    def __init__(self, queue_max: int = 100, attempts_max: int = 3) -> None:
+    def __init__(self, queue_max: int = 100, attempts_max: int = 3, balance: str = "auto") -> None:
         rng = random.Random(1)
         self.d = Dispatcher(
-            make_policy("round_robin", rng),
-            make_policy("round_robin", rng),
+            make_policy(balance, rng),
+            make_policy(balance, rng),
             queue_max=queue_max,
             attempts_max=attempts_max,
+            is_auto=balance == "auto",
         )
         self.now = 1_000 * MS
 

@@ -15,6 +15,7 @@ import pytest
 
 from tests.depth import deep
 from zcluster.base.types import MS, NEVER
+from zcluster.config import BALANCERS
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.dispatcher import Dispatcher
@@ -279,9 +280,9 @@ class World:
     # -- the router ---------------------------------------------------------------------------------------------------
     def start_router(self) -> None:
         """The first one, or the next. What was on its way is lost, or not."""
-        policy = self.rng.choice(["round_robin", "random", "least_loaded", "power_of_two"])
+        policy = self.rng.choice(BALANCERS)
         make = [make_policy(policy, self.rng) for _ in range(2)]
-        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX)
+        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX, is_auto=policy == "auto")
         self.sequences: dict[int, int] = {}
         self.joined: set[int] = set()
         self.verdicts.clear()

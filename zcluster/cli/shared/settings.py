@@ -24,8 +24,11 @@ import msgspec
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.arguments import parse_duration, parse_size
 from zcluster.config import (
+    AUTO_BALANCE,
+    NAMED_BALANCERS,
     Settings,
     archive_address,
+    balance_name,
     decode_text,
     find_directory,
     load_spec,
@@ -42,6 +45,7 @@ FILE_NAME = "zcluster.toml"
 FILE_BYTES_MAX = 64 << 10
 LINE_MAX = 500
 """Characters of a line without its comment. This bounds numbers and dotted keys, which are slow to parse when long."""
+BALANCE_CHOICES = f"{AUTO_BALANCE}, {', '.join(NAMED_BALANCERS)}, or your own module:function"
 _BEFORE_COMMENT = re.compile(r"""([^#"']|"([^"\\]|\\.)*"|'[^']*')*#""")
 
 
@@ -209,6 +213,8 @@ def parse_value(setting: str, text: str) -> Any:
     check_known(setting)
     if setting == "archive":
         return archive_address(text)
+    if setting == "balance":
+        return balance_name(text)
     return _parse(setting, setting, text)
 
 

@@ -23,11 +23,12 @@ that worker.
     its worker died                     after REGISTER_NS   (the router decides, as for any task of a dead worker)
 
     a loan is ended by   when
-    the worker           a task is registered, another program's runner has a task, or the worker stops
+    the worker           a task is registered, another program's runner has a task, a new router
+                         starts, or the worker stops
     the runner's exit    the program's modules have changed, it has run its maximum of tasks, or it is killed
     the client           it registers a task, closes, or has let the router forget the function or context
 
-A loan survives the router's death. There are no loans in portable mode or without direct answers (`direct`).
+A loan goes on while no router runs. There are no loans in portable mode or without direct answers (`direct`).
 In each process one object owns the loans: `Loans` here, in `router.loans` and in `worker.loans` (with a `RunnerLoan`
 for each runner), and `Borrower` in `worker.runner`.
 """

@@ -60,6 +60,7 @@ class Dispatcher:
         busy: chooses among the workers that may prefetch more.
         queue_max: maximum number of tasks waiting in the router.
         attempts_max: a task is given up when this many processes have died under it.
+        is_auto: whether to take the shortcuts of the policy `auto`; see `placement`.
     """
 
     STARTED_NS: Final = 5 * MS
@@ -67,12 +68,12 @@ class Dispatcher:
     CLEAN_NS: Final = 10_000 * MS
     """Definitions and output from before a router restart are kept this long for clients to come back."""
 
-    def __init__(self, idle: Policy, busy: Policy, *, queue_max: int, attempts_max: int) -> None:
+    def __init__(self, idle: Policy, busy: Policy, *, queue_max: int, attempts_max: int, is_auto: bool = True) -> None:
         self.clients: dict[int, Client] = {}
         self.workers: dict[int, Worker] = {}
         self.cache = DefinitionCache()
         self.accounts = Accounts()
-        self.placement = Placement(idle, busy)
+        self.placement = Placement(idle, busy, is_auto)
         self.recovery = RouterRecovery()
         self._out = Outgoing()
         self._durations = Durations()

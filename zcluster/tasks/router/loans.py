@@ -1,8 +1,9 @@
 """The router's side of loans: offering a worker to a client, and accounting for tasks that bypassed the router. Pure.
 
-A client that submits short tasks of one kind, one at a time, is offered the worker that ran the last one. The router
-does not learn whether the client accepts. A lent worker counts as idle, though other idle workers are preferred. The
-router knows of a loaned task only once the client registers it, by submitting it with the flag LOANED:
+Under the policy `auto`, a client that submits short tasks of one kind, one at a time, is offered the worker that ran
+the last one. The router does not learn whether the client accepts. A lent worker counts as idle, though other idle
+workers are preferred. The router knows of a loaned task only once the client registers it, by submitting it with the
+flag LOANED:
 
     the lender is alive      the task is assigned to it, and the worker finds out what became of it
     the lender has died      the task is charged if it was running, and queued
@@ -73,7 +74,7 @@ class Loans:
         if streak is None or streak.loan != loan:
             streak = self._streaks[client] = _Streak(loan)
         streak.length += 1
-        if streak.length >= self.IN_A_ROW and not worker.silent and self._placement.chooser is None:
+        if streak.length >= self.IN_A_ROW and not worker.silent and self._placement.is_auto:
             streak.length = 0
             worker.borrower = client
             worker.out.loan = loan

@@ -24,7 +24,7 @@ import zmq
 
 from zcluster import platform
 from zcluster.base.types import MS
-from zcluster.config import BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
+from zcluster.config import AUTO_BALANCE, BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
 from zcluster.tasks.hosting import RouterActors
@@ -76,6 +76,7 @@ class Router:
             make_policy(built_in, rng),
             queue_max=settings.queue_max,
             attempts_max=settings.attempts_max,
+            is_auto=built_in == AUTO_BALANCE,
         )
         self._spec = spec
         self._stopping = False

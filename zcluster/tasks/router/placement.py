@@ -1,8 +1,12 @@
 """Which workers can take a task now, and how many. Pure.
 
 A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
-hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the eligible workers, with two
-exceptions for idle ones: a worker that already has a runner for the program is preferred, and a lent worker comes last.
+hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the idle workers, or, if there
+is none, among those that may prefetch more. A named policy makes this choice for every task.
+
+`auto` takes four shortcuts. It prefers an idle worker that already has a runner for the program. It assigns short
+tasks in batches. It lets runners answer clients directly (`tasks.direct`). And it lends workers to clients (`loans`); a
+lent worker comes last among the idle ones.
 
 A `Chooser` replaces all of this. Its choice is final: no task is prefetched, recalled as stuck, or sent under a loan.
 """
@@ -61,6 +65,7 @@ class Placement:
     Args:
         idle: chooses among the workers that hold nothing.
         busy: chooses among the workers that may prefetch more.
+        is_auto: whether to take the shortcuts of `auto`.
 
     Attributes:
         chooser: a user's policy, while it works.
@@ -75,8 +80,9 @@ class Placement:
     """A prefetching worker that sends nothing for this long is running a task that is longer than expected."""
     RUNNERS_SEARCHED_MAX: Final = 16
 
-    def __init__(self, idle: Policy, busy: Policy) -> None:
+    def __init__(self, idle: Policy, busy: Policy, is_auto: bool) -> None:
         self.idle, self.busy = idle, busy
+        self.is_auto = is_auto
         self.chooser: Chooser | None = None
         self.occupied: set[int] = set()
         self.unannounced: set[int] = set()
@@ -129,7 +135,7 @@ class Placement:
         runners = self._runners.get(program)
         if key is None:
             return self._lent.pick()
-        if not runners or key in runners:
+        if not runners or key in runners or not self.is_auto:
             return key
         for other in islice(runners, self.RUNNERS_SEARCHED_MAX):
             if self._policy_of.get(other) is self.idle:
@@ -159,7 +165,7 @@ class Placement:
         """Return whether one worker holds several tasks while another is idle, and no user's policy is in charge."""
         if not self.prefetching or self.chooser is not None:
             return False
-        return self.idle.pick() is not None or self._lent.pick() is not None
+        return len(self.idle) + len(self._lent) > 0
 
     def stuck(self, now: Nanoseconds) -> list[Worker]:
         """Return the workers whose prefetched tasks wait behind a long one while another worker is idle."""

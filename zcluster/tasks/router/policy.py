@@ -3,15 +3,16 @@
 A policy knows the workers that may take a task now, each with its load (tasks it holds); `Placement` adds, removes
 and updates them. `pick` costs O(1) or O(log n).
 
-The central queue assigns tasks late, so the policies differ little; `zcluster bench tasks --balance` measures them. A
-user's own policy takes another path: see `user_policy`.
+`placement` says when `auto` overrules the policy. A user's own policy takes another path: see `user_policy`.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
+
+from zcluster.config import AUTO_BALANCE, NAMED_BALANCERS
 
 if TYPE_CHECKING:
     import random
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 class Policy(Protocol):
     """The workers that may take a task, and the choice among them."""
+
+    def __len__(self) -> int:
+        """Return the number of workers."""
 
     def add(self, worker: int, load: int) -> None:
         """Add a worker that may take tasks. It must not be present yet."""
@@ -38,6 +42,9 @@ class RoundRobin:
 
     def __init__(self, rng: random.Random) -> None:
         self._line: dict[int, None] = {}
+
+    def __len__(self) -> int:
+        return len(self._line)
 
     def add(self, worker: int, load: int) -> None:
         assert worker not in self._line
@@ -66,6 +73,9 @@ class Random:
         self._workers: list[int] = []
         self._place: dict[int, int] = {}
         self._load: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._workers)
 
     def add(self, worker: int, load: int) -> None:
         assert worker not in self._place
@@ -119,6 +129,9 @@ class LeastLoaded:
         self._entry: dict[int, tuple[int, int, int]] = {}
         self._turn = 0
 
+    def __len__(self) -> int:
+        return len(self._entry)
+
     def add(self, worker: int, load: int) -> None:
         assert worker not in self._entry
         self._push(worker, load)
@@ -149,14 +162,11 @@ class LeastLoaded:
         return None
 
 
-POLICIES: dict[str, Callable[[random.Random], Policy]] = {
-    "round_robin": RoundRobin,
-    "random": Random,
-    "least_loaded": LeastLoaded,
-    "power_of_two": PowerOfTwo,
-}
+POLICIES: Final[dict[str, Callable[[random.Random], Policy]]] = dict(
+    zip(NAMED_BALANCERS, (RoundRobin, Random, LeastLoaded, PowerOfTwo), strict=True)
+)
 
 
 def make_policy(name: str, rng: random.Random) -> Policy:
-    """Create the policy with this name from `config.BALANCERS`."""
-    return POLICIES[name](rng)
+    """Create the policy with this name from `config.BALANCERS`. Where `auto` has no preference, workers take turns."""
+    return RoundRobin(rng) if name == AUTO_BALANCE else POLICIES[name](rng)

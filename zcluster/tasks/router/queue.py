@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.tasks.protocol import LOANED, Assignment
+from zcluster.tasks.protocol import DIRECT, LOANED, Assignment
 from zcluster.tasks.router.definitions import DefinitionCache
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
@@ -55,6 +55,8 @@ class Queue:
         self._dropped = 0  # since the last sweep; an upper bound on the stale entries
         self._workers, self._placement, self._durations = workers, placement, durations
         self._out, self._cache = out, cache
+        # After a direct answer, the client's next task would arrive while the worker still counts as busy.
+        self._kept_flags = ~0 if placement.is_auto else ~DIRECT
 
     def _line(self, task: Task) -> deque[Task]:
         assert task.context is not None
@@ -178,7 +180,7 @@ class Queue:
                     return
             worker = self._workers[key]
             count = 1
-            if expected_ns < short_ns:
+            if expected_ns < short_ns and placement.is_auto:
                 count = max(1, min(placement.room(worker, expected_ns), self.queued // (2 * len(self._workers))))
             self._assign_batch(worker, count, task, expected_ns)
 
@@ -194,7 +196,7 @@ class Queue:
             if task.state is QUEUED:
                 if task.function != function or task.context is not context:
                     break
-                _assign(worker, task, context.key, task.flags, expected_ns)
+                _assign(worker, task, context.key, task.flags & self._kept_flags, expected_ns)
                 self.queued -= 1
                 count -= 1
             line.popleft()

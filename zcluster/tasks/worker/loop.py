@@ -209,6 +209,7 @@ class Worker:
         elif kind == p.PING:
             self._send([p.pack(p.PONG)])
         elif kind == p.WHO:
+            self._loans.end_all()  # the new router may have a policy that lends no workers
             self._report()
         elif kind == p.REFUSED:
             sys.stderr.write(f"{self.name}: refused by the router: {body.text}\n")
