@@ -8,8 +8,8 @@ A direct result is only an early copy. The router works as if it did not exist a
 others, so no guarantee depends on the copy. A client asks for it (`protocol.DIRECT`) while it has so few tasks in
 flight that a caller is probably waiting for each.
 
-The client receives datagrams on a socket named after its id, in the cluster's socket directory. Clusters that use tcp, or
-another balancing policy than `auto`, have no direct results. An `Answers` object belongs to one thread.
+The client receives datagrams on a socket named after its id, in the cluster's socket directory. Clusters that use tcp,
+or another balancing policy than `auto`, have no direct results. An `Answers` object belongs to one thread.
 """
 
 from __future__ import annotations

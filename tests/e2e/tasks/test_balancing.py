@@ -1,4 +1,4 @@
-"""A user's balancing policy on a real cluster."""
+"""Named balancing policies, and a user's own, on a real cluster."""
 
 from __future__ import annotations
 
@@ -7,12 +7,46 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 from tests.reference_page import assert_documented
 from zcluster.bench import balancing
 from zcluster.bench.loops import Load
 from zcluster.cli.status import status_text
 from zcluster.config import make_settings
+
+
+def test_round_robin_takes_over_from_a_loan_and_survives_a_backup(tmp_path: Path) -> None:
+    z("up", "-n", "1", "-w", "3", "--checkpoint-bytes", "64K", "--checkpoint-seconds", "2m")
+    try:
+        settings = z_json("config", "get")["settings"]
+        assert (settings["balance"], settings["checkpoint_bytes"], settings["checkpoint_seconds"]) == (
+            "auto",
+            65536,
+            120,
+        )
+        assert "config set balance round_robin" in z("up", "--balance", "round_robin").stderr  # 0.6.0 exits 0 too
+        z("up", "--balance", "random", code=6)
+        with zcluster.connect() as client:
+
+            def visits(count: int) -> list[int | None]:
+                return [client.submit(zcluster.worker_number).result(60) for _ in range(count)]
+
+            visits(50)  # earns a loan
+            assert z_json("config", "set", "balance", "round-robin")["value"] == "round_robin"
+            until(lambda: len(set(visits(3))) == 3)
+            turns = visits(60)
+            assert turns == turns[:3] * 20
+            assert set(turns) == {0, 1, 2}
+        assert "warning" not in z("up", "--balance", "round-robin").stderr
+        z("backup", str(tmp_path / "backup"))
+    finally:
+        z("down", "--purge", "--yes")
+    z("restore", str(tmp_path / "backup"), "-w", "0")
+    try:
+        assert z_json("status")["balance"] == "round_robin"
+    finally:
+        z("down", "--purge", "--yes")
 
 
 def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.depth import deep
 from zcluster.base.types import MS, NEVER
-from zcluster.config import BALANCERS
+from zcluster.config import NAMED_BALANCERS
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.dispatcher import Dispatcher
@@ -280,7 +280,7 @@ class World:
     # -- the router ---------------------------------------------------------------------------------------------------
     def start_router(self) -> None:
         """The first one, or the next. What was on its way is lost, or not."""
-        policy = self.rng.choice(BALANCERS)
+        policy = self.rng.choice(["auto", self.rng.choice(NAMED_BALANCERS)])
         make = [make_policy(policy, self.rng) for _ in range(2)]
         self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX, is_auto=policy == "auto")
         self.sequences: dict[int, int] = {}
