@@ -1,4 +1,4 @@
-"""The promises that hold on every backend. Each check is one row of a table in docs/adapters.md.
+"""The promises that hold on every backend. Each check is one row of a table in docs/reference/adapters.md.
 
 A check receives a client. On a backend that `refused` names, the check must end with `NotSupported`. So the tables
 state what is true, and no difference goes unnoticed.
@@ -732,7 +732,7 @@ def ask_again(client: zcluster.Client) -> int:
 
 # -- the documentation ------------------------------------------------------------------------------------------------
 def table(backends: tuple[str, ...], module: str) -> str:
-    """Return the table that docs/adapters.md shows for these backends and the promises of one module.
+    """Return the table that docs/reference/adapters.md shows for these backends and the promises of one module.
 
     The first backend is zcluster, which keeps every promise and so needs no column.
     """

@@ -96,5 +96,6 @@ TABLES = {
 
 @pytest.mark.parametrize("topic", TABLES)
 def test_table_in_the_docs_is_made_from_the_promises(topic: str) -> None:
-    page, expected = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text(), table(*TABLES[topic])
-    assert f"\n{expected}\n\n" in page, f"put this into docs/adapters.md:\n{expected}"
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "adapters.md").read_text()
+    expected = table(*TABLES[topic])
+    assert f"\n{expected}\n\n" in page, f"put this into docs/reference/adapters.md:\n{expected}"

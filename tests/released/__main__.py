@@ -1,7 +1,7 @@
 """Run the programs of a release on the current code, and fail if a result differs.
 
     bin/released-programs                          the previous release, as in CI
-    bin/released-programs 0.5.0                    another release of docs/install.md, or any commit
+    bin/released-programs 0.5.0                    another release of docs/upgrading.md, or any commit
     bin/released-programs 0.5.0 --code 32a88979    on the code of this release or commit, with its list of corrections
     bin/released-programs --only tasks --keep      one part; keep its directory, in which the printed command repeats it
 

@@ -1,4 +1,4 @@
-"""The upgrade steps of docs/operations.md, with a job, a service and a consumer deployed."""
+"""The upgrade steps of docs/upgrading.md, with a job, a service and a consumer deployed."""
 
 from __future__ import annotations
 

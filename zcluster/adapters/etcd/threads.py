@@ -91,7 +91,7 @@ class ThreadStream:
 
 
 class EtcdBackend(Backend):
-    """The blocking backend of an etcd cluster. docs/adapters.md lists how it differs from a zcluster cluster."""
+    """The blocking backend of an etcd cluster. docs/reference/adapters.md lists how it differs from zcluster."""
 
     settings = SETTINGS
     queued_waiters_max = QUEUED_WAITERS_MAX
