@@ -19,13 +19,13 @@ from zcluster.mapreduce.streaming.properties import Properties, as_environment
 from zcluster.mapreduce.streaming.scripts import STDERR_BYTES_MAX, Messages, parse_command
 from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
 
-GUIDE = (Path(__file__).parents[3] / "docs" / "hadoop-streaming.md").read_text()
+REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "hadoop-streaming.md").read_text()
 
 
-def test_the_guide_names_every_option_and_property():
-    assert [name for name in properties.SUPPORTED if f"`{name}`" not in GUIDE] == []
+def test_the_reference_names_every_option_and_property():
+    assert [name for name in properties.SUPPORTED if f"`{name}`" not in REFERENCE] == []
     options = {*HADOOP_OPTIONS, *CLASS_OPTIONS, *UNSUPPORTED_OPTIONS}
-    assert {name for name in options if f"`-{name}`" not in GUIDE} == {
+    assert {name for name in options if f"`-{name}`" not in REFERENCE} == {
         *("verbose", "help", "info", "dfs", "additionalconfspec")
     }
 

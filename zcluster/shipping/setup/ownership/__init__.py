@@ -3,8 +3,8 @@
     def note(line): _lines.append(line)       tasks append to `_lines`, so each process keeps its own
     def price(n): return n * RATE             tasks only read `RATE`, so it follows the program
 
-"What a task sees" in docs/tasks.md has the rules. They apply only to data that the program changes while a pool is
-open, so most programs have no source read at all. What the search does not see follows the program.
+docs/reference/task-state.md has the rules. They apply only to data that the program changes while a pool is open, so
+most programs have no source read at all. What the search does not see follows the program.
 
     holding     keep the program's changes of such data out of a module's slots, and give the notice
     rules       the rules: whose is this value, given who writes and who names it?
