@@ -1,15 +1,17 @@
 # The manual as a website. `bin/docs` adds the Python reference and the paths of this checkout.
 site_name: zcluster
-site_description: A replicated store, durable jobs, streams, parallel tasks and model servers on one machine
+site_description: A whole distributed system on one machine, with a replicated store, balanced tasks, durable jobs and streams
 nav: # in the order of docs/README.md
   - Start: README.md
   - Contents: docs/README.md
   - Start here:
       - docs/install.md
+      - docs/cluster.md
       - docs/tutorial.md
       - docs/from-celery.md
       - docs/troubleshooting.md
       - docs/limits.md
+      - docs/upgrading.md
   - Background jobs:
       - docs/jobs.md
       - docs/job-controls.md
@@ -38,25 +40,22 @@ nav: # in the order of docs/README.md
       - docs/archive.md
       - docs/moving.md
       - docs/several-hosts.md
-      - docs/reference/metrics.md
       - docs/tracing.md
       - docs/sharing.md
       - docs/shared-data.md
       - docs/adapters.md
   - Testing and measuring:
       - docs/testing.md
-      - docs/reference/your-process.md
       - docs/faults.md
       - docs/checking.md
-      - docs/internals/simulator.md
       - docs/benchmarking.md
   - Reference:
       - docs/reference/python.md
-      - docs/reference/task-state.md
       - docs/reference/settings.md
       - docs/reference/json.md
       - docs/reference/status.md
       - docs/reference/events.md
+      - docs/reference/metrics.md
       - docs/reference/performance.md
       - examples/README.md
       - docs/reference/glossary.md
@@ -70,10 +69,31 @@ nav: # in the order of docs/README.md
           - reference/tasks-and-actors.md
           - reference/testing.md
           - reference/errors.md
+  - Edge cases:
+      - docs/reference/jobs.md
+      - docs/reference/workflows.md
+      - docs/reference/job-runners.md
+      - docs/reference/services.md
+      - docs/reference/web.md
+      - docs/reference/gateway.md
+      - docs/reference/store.md
+      - docs/reference/streams.md
+      - docs/reference/tasks.md
+      - docs/reference/task-state.md
+      - docs/reference/map-reduce.md
+      - docs/reference/hadoop-streaming.md
+      - docs/reference/operations.md
+      - docs/reference/platforms.md
+      - docs/reference/tracing.md
+      - docs/reference/adapters.md
+      - docs/reference/testing.md
+      - docs/reference/faults.md
+      - docs/reference/your-process.md
   - Internals:
       - docs/internals/architecture.md
       - docs/internals/extending.md
       - docs/internals/paxos.md
+      - docs/internals/simulator.md
       - docs/internals/decisions.md
       - benchmarks/README.md
       - CONTRIBUTING.md

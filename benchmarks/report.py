@@ -50,6 +50,22 @@ class Table(NamedTuple):
     pivot: str = ""
 
 
+class Headline(NamedTuple):
+    """A row of the README: the figure `title` of the system `own`, beside that of each peer."""
+
+    label: str
+    title: str
+    own: str
+    peers: Sequence[str]
+
+
+HEADLINES = (
+    Headline("writes per second, 16 processes, three nodes", store.PROCESS_PUTS[16], OWN, [ETCD]),
+    Headline("the same on one node", store.PROCESS_PUTS[16], ONE_NODE, [REDIS]),
+    Headline("outage after the leader is killed, ms", failover.OUTAGE, OWN, [ETCD]),
+    Headline("tasks per second", tasks.SUBMITS, OWN, [tasks.POOL]),
+    Headline("durable jobs per second", jobs.BACKLOG, OWN, [jobs.CELERY, jobs.HUEY]),
+)
 NODES = {OWN: "3 nodes", ONE_NODE: "1 node"}
 OURS = {OWN: "zcluster"}
 MAP_REDUCE = {OWN: "with `fold`", map_reduce.REDUCER: "with a reducer and `combine`"}
@@ -215,30 +231,23 @@ def rounded(rate: float) -> str:
     return f"{float(f'{rate:.2g}'):,.0f}"
 
 
+def headline_cell(figure: float | None, system: str = "") -> str:
+    return f"{system} {rounded(figure)}".strip() if figure else ""
+
+
 def headlines(results: Results) -> str:
-    """Return the README's paragraph, with a sentence for each main figure that was measured."""
-    link = "[Performance](docs/reference/performance.md) compares zcluster with etcd, Redis, Celery, Dask and Ray."
+    """Return the README's table, with a row for each main figure that was measured."""
+    link = "[Performance](docs/reference/performance.md) has all figures."
     measured = merged(results, results)
-    systems = {OWN: "on three nodes", ONE_NODE: "on one node", ETCD: "on etcd", REDIS: "on a single Redis"}
-    rates = []
-    for system, place in systems.items():
-        if rate := middle(measured, store.PROCESS_PUTS[16], system):
-            rates.append(f"{rounded(rate)} {place}")
-    sentences = []
-    if rates:
-        sentences.append(f"Writes per second from 16 Python processes, as in a web server: {', '.join(rates)}.")
-    if rate := middle(measured, store.PUTS[256], OWN):
-        sentences.append(
-            f"256 coroutines in one process share messages, and write {rounded(rate)} a second on three nodes."
-        )
-    if outage_ms := middle(measured, failover.OUTAGE, OWN):
-        sentences.append(f"A killed leader interrupts the service for {outage_ms:,.0f} ms.")
-    if round_trip_us := middle(measured, tasks.ROUND_TRIP, OWN):
-        sentences.append(f"The round trip of a task takes {round_trip_us:,.0f} µs.")
-    if not sentences:
+    rows = []
+    for headline in HEADLINES:
+        if own := middle(measured, headline.title, headline.own):
+            peers = [headline_cell(middle(measured, headline.title, peer), peer) for peer in headline.peers]
+            rows.append([headline.label, headline_cell(own), "; ".join(filter(None, peers))])
+    if not rows:
         return link
     cores = run_of(results).machine.partition(" of ")[0]
-    return "\n".join([f"**Performance** on {cores}, with every write synced to disk.", *sentences, link])
+    return markdown([["", "zcluster", "peers"], *rows], [f"On {cores}, with every write synced to disk.", link])
 
 
 def block(name: str, results: Results) -> str:

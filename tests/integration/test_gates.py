@@ -229,7 +229,8 @@ def test_only_the_plain_run_does_without_the_development_tools(
 def test_the_quick_run_has_an_end_to_end_test_for_every_guide() -> None:
     guides = (ROOT / "docs" / "README.md").read_text().partition("## Guides")[2].partition("\n## ")[0]
     pages = set(re.findall(r"^\| \[.*?\]\((?:\w+/)?([\w-]+\.md)\)", guides, re.MULTILINE))
-    assert pages == set(CHOSEN)
+    assert pages <= set(CHOSEN) <= {page.name for page in ROOT.glob("docs/**/*.md")}
+    assert len(pages) > 20
 
 
 @pytest.mark.parametrize(

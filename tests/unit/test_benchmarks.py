@@ -22,7 +22,9 @@ def results() -> Results:
     return {
         "store.one": Outcome(RUN, {PUT_TIME: {OWN: [700.0], ETCD: [1_000.0], ONE_NODE: [600.0], REDIS: [400.0]}}),
         "store.many": Outcome(RUN, {PUTS: {OWN: [1.0, 41_234.0, 90_000.0], ETCD: [5_000.0] * 3}}, {REDIS: "crashed"}),
-        "tasks.submits": Outcome(RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}, "a count": {OWN: [1]}}),
+        "tasks.submits": Outcome(
+            RUN, {tasks.ROUND_TRIP: {OWN: [150.0]}, tasks.SUBMITS: {OWN: [41_234.0]}, "a count": {OWN: [1]}}
+        ),
     }
 
 
@@ -76,7 +78,7 @@ def test_page_names_its_run_once_and_says_what_is_missing(results: Results, page
     page = report.PAGE.read_text()
     assert [page.count(fact) for fact in (RUN.started, RUN.commit, RUN.machine)] == [1, 1, 1]
     assert "Experiment store.many failed for Redis." in page and "Experiment jobs.one was not measured." in page
-    assert "write 41,000 a second" in report.README.read_text()
+    assert "| tasks per second | 41,000 |" in report.README.read_text()
     assert len(ElementTree.parse(report.PICTURE).findall("{*}polyline")) == 2
     assert report.load(report.RESULTS) == results
     assert report.page(page, report.load(report.RESULTS)) == page
@@ -96,9 +98,12 @@ def test_pages_show_the_stored_results() -> None:
 
 
 def test_headlines_begin_with_processes_and_name_a_faster_peer(results: Results) -> None:
-    results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: {OWN: [3_333.0], REDIS: [10_900.0]}})
-    headlines = report.headlines(results)
-    assert headlines.index("3,300 on three nodes, 11,000 on a single Redis") < headlines.index("coroutines")
+    rates = {OWN: [3_333.0], ONE_NODE: [7_000.0], REDIS: [10_900.0]}
+    results["store.processes"] = Outcome(RUN, {store.PROCESS_PUTS[16]: rates})
+    assert report.headlines(results).splitlines()[2:4] == [
+        "| writes per second, 16 processes, three nodes | 3,300 |  |",
+        "| the same on one node | 7,000 | Redis 11,000 |",
+    ]
 
 
 @pytest.mark.parametrize(("minutes", "rounds"), [(60, 5), (0, 1)])

@@ -42,9 +42,9 @@ def test_site_has_every_page_once(docs: ModuleType) -> None:
     assert {str(page.relative_to(docs.SOURCE)) for page in pages} <= set(NAV)
 
 
-def test_site_readme_and_contents_have_the_same_order() -> None:
+def test_site_and_contents_have_the_same_order() -> None:
     book = [page for page in NAV[2:] if not page.startswith("reference/")]
-    assert linked("README.md", "## Manual") == linked("docs/README.md", "# Contents") == book
+    assert linked("docs/README.md", "# Contents") == book
 
 
 def test_layer_table_is_current(docs: ModuleType) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import doctest
+import json
 import os
 import re
 import shlex
@@ -34,7 +35,7 @@ def programs(page: str) -> dict[str, str]:
 
 
 TYPED = {
-    **programs("README.md"),
+    **programs("docs/cluster.md"),
     **programs("docs/store.md"),
     **programs("docs/coordination.md"),
     **programs("docs/streams.md"),
@@ -62,6 +63,12 @@ def run(script: Path, directory: Path) -> str:
     return done.stdout
 
 
+def shortened(commands: str) -> str:
+    """Give each benchmark among the commands short steps."""
+    commands = re.sub(r" --duration \d+s", "", commands)
+    return re.sub(r"zcluster bench \w+", r"\g<0> --duration 300ms --warmup 100ms", commands)
+
+
 @pytest.fixture
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A directory that looks like a clone, with this environment on the PATH. Its clusters are stopped afterwards."""
@@ -73,23 +80,23 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     subprocess.run([*ZCLUSTER, "-q", "--yes", "down", "--all", "--purge"], check=True)
 
 
-@pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "README_1"])
+@pytest.mark.parametrize("name", [name for name in PROGRAMS if name != "cluster_1"])
 def test_program_runs(name: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAMS[name])
     run(script, tmp_path)
 
 
-def test_readme_program_survives_its_leader(tmp_path: Path) -> None:
+def test_first_program_survives_its_leader(tmp_path: Path) -> None:
     script = tmp_path / "program.py"
-    script.write_text(TYPED["README_1"])
+    script.write_text(TYPED["cluster_1"])
     assert run(script, tmp_path) == "b'hello'\n1024\n"
 
 
 def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
-    (mail,) = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
+    session, mail = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
     wrong = "import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n"
-    for name, source in (TYPED | {"mail": mail, "wrong": wrong}).items():
+    for name, source in (TYPED | {"session": session, "mail": mail, "wrong": wrong}).items():
         (tmp_path / f"{name}.py").write_text(source)
     checked = map(str, [*tmp_path.glob("*.py"), *EXAMPLES])
     command = [sys.executable, "-E", "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
@@ -120,12 +127,29 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     use, streams, actors, manage, _, faults = blocks("docs/command-line.md", "sh")
     backup, wipe, _ = blocks("docs/operations.md", "sh")
     faults = faults.replace("--every 5s --for 1m", "--every 1s --for 1s --rate 100")
+    set_up, session, job = blocks("README.md", "sh")
+    demo, _ = set_up.splitlines()  # .ci/newcomer runs the other line, `bin/test`
 
-    output, failed = paste([*blocks("README.md", "sh"), use, streams, actors, manage, backup, wipe, faults], clone)
+    output, failed = paste([demo, shortened(session), job, use, streams, actors, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
     assert "2432902008176640000\n" in output
     assert "\nsent to ada in attempt 2\n" in output
+    assert "paxos · durability interval:10ms" in output
+    assert "\n1024\n" in output
+    assert "<svg" in (clone / "plot.svg").read_text()
+
+
+def test_tour_of_a_cluster_shows_each_part(clone: Path) -> None:
+    output, failed = paste([shortened(block) for block in blocks("docs/cluster.md", "sh")], clone)
+
+    assert failed == [], output
+    assert "5/5 up" in output
+    assert "wrote a checkpoint" in output
+    assert "paxos n=3 · durability interval:10ms" in output
+    (turns,) = re.findall(r"^\[\d(?:, \d){5}\]$", output, re.MULTILINE)
+    assert sorted(json.loads(turns)) == [0, 0, 1, 1, 2, 2]
+    assert "<svg" in (clone / "plot.svg").read_text()
 
 
 def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:
