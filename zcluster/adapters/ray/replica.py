@@ -126,13 +126,6 @@ class RayReplica:
         self._accepted.add(accepted)
         self._meter.arrived(arrived_at)
         self._was_called.set()
-
-        def begin() -> Any:
-            if is_refused():
-                return HandedBack()
-            accepted.begun_at_ns = monotonic_ns()
-            return self._surrounded.get(method)(*args, **kwargs)
-
         http_call = rejection = None
         try:
             if method not in self._methods:
@@ -142,11 +135,7 @@ class RayReplica:
                 args, kwargs = http_call.arguments(args, kwargs)
             elif self._validation is Validation.ON:
                 args, kwargs = validate_other_call(self._parameters[method], args, kwargs, has_context=bool(encoded))
-            async with self._room:
-                if (collector := self._collectors.get(method)) is not None:
-                    value = await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused, accepted)
-                else:
-                    value = await self._run(method, begin)
+            value = await self._answer(method, args, kwargs, is_alone, is_refused, accepted)
             if http_call is not None and not isinstance(value, HandedBack | GeneratorType | AsyncGeneratorType):
                 value = http_call.answer(value)
         except BaseException as error:
@@ -175,6 +164,28 @@ class RayReplica:
     async def call_alone(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any], program: str) -> Any:
         """Like `call`, but the call shares no batch."""
         return await self.call(method, args, kwargs, program, is_alone=True)
+
+    async def _answer(
+        self,
+        method: str,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        is_alone: bool,
+        is_refused: Callable[[], bool],
+        accepted: _Accepted,
+    ) -> Any:
+        """Wait for the call's turn, and run it by itself or in a batch. Return its result, or HandedBack."""
+
+        def begin() -> Any:
+            if is_refused():
+                return HandedBack()
+            accepted.begun_at_ns = monotonic_ns()
+            return self._surrounded.get(method)(*args, **kwargs)
+
+        async with self._room:
+            if (collector := self._collectors.get(method)) is not None:
+                return await collector.answer(collector.method.item(args, kwargs), is_alone, is_refused, accepted)
+            return await self._run(method, begin)
 
     def _refuses(self, program: str) -> bool:
         """Return whether a call is handed back: any while draining, and that of another release once retired."""
