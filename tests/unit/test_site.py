@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+import tomllib
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -47,10 +48,21 @@ def test_site_readme_and_contents_have_the_same_order() -> None:
     assert linked("README.md", "## Manual") == linked("docs/README.md", "# Contents") == book
 
 
-def test_layer_table_is_current(docs: ModuleType) -> None:
+def test_map_of_the_wings_is_current(docs: ModuleType) -> None:
     page = docs.ARCHITECTURE.read_text()
-    assert "> release > platform > guest > " in page
-    assert docs.with_layer_table(page) == page, "run: bin/docs tables"
+    assert "| **store** | " in page
+    assert docs.with_wing_table(page) == page, "run: bin/docs tables"
+    assert docs.with_wing_table(page.replace("| **store** | ", "| ")) == page
+
+
+def test_every_package_and_loose_module_is_on_the_map_once(docs: ModuleType) -> None:
+    package = ROOT / "zcluster"
+    names = [path.parent.name for path in package.glob("*/__init__.py")]
+    names += [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
+    wings = docs.wings()
+    assert sorted(name for wing in wings for name in wing.core + wing.others) == sorted(names)
+    core = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["architecture"]["core"]
+    assert sorted(name for wing in wings for name in wing.core) == sorted(core)
 
 
 @pytest.mark.parametrize("page", [report.PAGE, report.README], ids=lambda page: page.name)
