@@ -160,6 +160,10 @@ PROBLEMS: Final = {
 }
 """If a problem has the fact `reason`, it is appended after a colon."""
 
+MODULE_STATES: Final = {"starting": "is starting", "failed": "failed to start"}
+"""The values of the fact `module_state`. Jobs that wait for a deployed module have it, and this sentence:"""
+_AWAITED_MODULE: Final = "queue {queue} waits for the module {module}, which {state}; waiting jobs: {waiting:,}"
+
 CHANGE_STEPS: Final = {
     "beginning": "beginning",
     "creating": "creating the first nodes",
@@ -239,7 +243,11 @@ def text(item: Problem | ChangeStep | Fix | ClusterStatus, command: str = "zclus
     templates = PROBLEMS if isinstance(item, Problem) else CHANGE_STEPS
     try:
         template = templates[item.code]
-        sentence = _fill(template, {"nodes": item.nodes} | item.facts)
+        facts = {"nodes": item.nodes} | item.facts
+        if "module_state" in facts:
+            template = _AWAITED_MODULE
+            facts["state"] = MODULE_STATES[item.facts["module_state"]]
+        sentence = _fill(template, facts)
     except (KeyError, ValueError, TypeError):
         return _raw_text(item)
     reason = item.facts.get("reason")

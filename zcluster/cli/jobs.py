@@ -25,12 +25,12 @@ from zcluster.cli.jobs_controls import (
     COMMANDS,
     change_all,
     function_option,
-    is_deployed,
     keyword_option,
     moment_text,
     parse_call,
     queue_option,
     relative_text,
+    why_unserved,
 )
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.shared.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
@@ -378,8 +378,8 @@ def _show_enqueued(app: App, client: Client, job: Job[Any], function: str, wait:
     if not wait:
         app.emit({"id": job.id, "queue": job.queue, "function": function})
         app.show(escape(job.id))
-    if not is_deployed(client, job.queue, function):
-        app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
+    if reason := why_unserved(app, client, job.queue, function):
+        app.say(escape(f"The job waits, because {reason}"))
     elif any(info.paused for info in client.jobs.queues() if info.name == job.queue):
         app.say(f"The job waits, because its queue is paused; to go on: {app.command} jobs resume {job.queue}")
     if not wait:

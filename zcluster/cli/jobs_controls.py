@@ -62,12 +62,18 @@ def _parse_one(text: str) -> Any:
     return ShellArgument(value, text)
 
 
-def is_deployed(client: Client, queue: str, function: str) -> bool:
-    """Return whether a job runner of the queue has the function."""
-    for info in client.jobs.queues():
-        if info.name == queue and any(function in runner.functions for runner in info.runners):
-            return True
-    return False
+def why_unserved(app: App, client: Client, queue: str, function: str) -> str:
+    """Say why no job runner of the queue takes the function's jobs, or return "" if one does."""
+    from zcluster.jobs.overview import start_of
+    from zcluster.system import module_starts
+
+    start = start_of(function, module_starts.read(client.systems.directory))
+    runners = [runner for info in client.jobs.queues() if info.name == queue for runner in info.runners]
+    if any(function in runner.functions and runner.state != "draining" for runner in runners):
+        return ""
+    if start is not None:
+        return start.reason(app.command)
+    return f"no job runner has {function}; see: {app.command} jobs"
 
 
 def change_all(app: App, done: str, state: str, scope: dict[str, Any], change: Callable[..., int]) -> int:
@@ -181,8 +187,8 @@ def schedule(
         info = jobs.schedule(name, function, *args, **timing, **kwargs)
         app.emit(plain(info))
         app.say(escape(f"Scheduled {name}; its next run is at {moment_text(info.next_at)}"))
-        if not is_deployed(client, info.queue, function):
-            app.say(escape(f"It makes no job while no job runner has {function}; see: {app.command} jobs"))
+        if reason := why_unserved(app, client, info.queue, function):
+            app.say(escape(f"It makes no job for now, because {reason}"))
 
 
 @verb("unschedule", context_settings=LITERAL)

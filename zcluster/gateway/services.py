@@ -29,6 +29,7 @@ from zcluster.services.http_calls import (
 )
 from zcluster.services.routing import RoutedCall
 from zcluster.shipping.payload import RemoteTraceback
+from zcluster.system.module_starts import ModuleStart
 
 
 class CallQuery(Input):
@@ -86,7 +87,9 @@ async def _result(exchange: Exchange, name: str, method: str, arguments: Argumen
         raise errors.Unknown("the call was cancelled")
     error = future.exception()
     if error is not None:
-        raise _problem(error, name, method, has_run=isinstance(future, RoutedCall) and future.retried > 0)
+        has_run = isinstance(future, RoutedCall) and future.retried > 0
+        start = service.backend.module_start(name) if isinstance(error, errors.Timeout) else None
+        raise _problem(error, name, method, has_run=has_run, start=start)
     exchange.caller.services[name] = service
     result = future.result()
     if isinstance(result, CallFailed):  # a replica on Ray returns it
@@ -169,11 +172,14 @@ def _no_method(name: str, method: str) -> Problem:
     return Problem(404, "NotFound", f"the service {name!r} has no public method {method!r}")
 
 
-def _problem(error: BaseException, name: str, method: str, *, has_run: bool = False) -> Exception:
+def _problem(
+    error: BaseException, name: str, method: str, *, has_run: bool = False, start: ModuleStart | None = None
+) -> Exception:
     """Return the error that reports a failed call. What the method itself has raised says nothing about the cluster.
 
     Args:
         has_run: A replica has begun the call before, so it may have had an effect even if it is refused now.
+        start: the service's module, if it is starting or has failed to.
     """
     if not _is_remote(error):
         if has_run and isinstance(error, errors.UnknownService | errors.Timeout | errors.Busy | errors.NotSupported):
@@ -181,7 +187,8 @@ def _problem(error: BaseException, name: str, method: str, *, has_run: bool = Fa
         if isinstance(error, errors.UnknownService):  # its message names the other services
             return Problem(404, "UnknownService", f"no deployed module has a service {name!r}")
         if isinstance(error, errors.Timeout):
-            return Problem(503, "Timeout", f"the service {name!r} has had no replica in time; the call was not made")
+            message = f"the service {name!r} has had no replica in time; the call was not made"
+            return Problem(503, "Timeout", message if start is None else f"{message}: {start.reason()}")
         if isinstance(error, errors.Busy | errors.NotSupported):
             return error
         if isinstance(error, errors.ActorDied):

@@ -27,12 +27,13 @@ from zcluster.jobs import declarations, definition, messages, options, records, 
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import HIDDEN, JobInfo, attempt_info, failure, job_info
 from zcluster.jobs.journal import LOGGER
-from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
+from zcluster.jobs.overview import listing, live_runners, queue_names, read, start_of, waiting_for
 from zcluster.jobs.records import ENDED, STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, check_size
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, shown, shown_arguments, signature_of
 from zcluster.platform.clock import monotonic
+from zcluster.system import module_starts
 from zcluster.text.formatting import plural
 
 PAGE: Final = 2_000
@@ -160,13 +161,16 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
     records are read too.
     """
     pending = [job for job in jobs if job.record.state == "waiting" or not job.record.attempt]
+    starts = module_starts.read(directory if pending else "")
     runners = {}
     hidden_functions: set[str] = set()
     for queue in {job.queue for job in pending}:
         runners[queue] = yield from live_runners(QueueKeys(queue), directory)
         hidden_functions.update(*(runner.hidden for runner in runners[queue].values()))
     homes = {}  # function -> its own queue
+    start_by_function = {}
     for function in {job.record.function for job in pending}:
+        start_by_function[function] = start_of(function, starts)
         declared = yield from declarations.load(function)
         if declared is not None:
             homes[function] = declared.queue
@@ -181,7 +185,8 @@ def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
         deciding_queue = queue
         if record.adoptable and homes.get(record.function) in paused:
             deciding_queue = homes[record.function]
-        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused)
+        start = start_by_function.get(record.function)
+        reason = waiting_for(deciding_queue, record, runners.get(queue, {}), deciding_queue in paused, start)
         shown_record = record
         if record.function in hidden_functions:
             shown_record = replace(record, hidden=True)

@@ -204,6 +204,21 @@ class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
     oldest_due_at: float | None
 
 
+class AwaitedModule(msgspec.Struct, frozen=True, kw_only=True):
+    """A deployed module for whose start jobs of a queue wait.
+
+    Attributes:
+        state: "starting", or "failed" if its last start has failed.
+        functions: those of the waiting jobs.
+        waiting: the number of these jobs, including those whose run the end of its job runner has interrupted.
+    """
+
+    module: str
+    state: Literal["starting", "failed"]
+    functions: list[str]
+    waiting: int
+
+
 class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A queue at one moment.
 
@@ -215,6 +230,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
             count.
         undeployed: function -> its waiting jobs, if no job runner has that function.
         undeployed_schedules: the declared and stored schedules whose function no job runner has.
+        awaited_modules: the deployed modules that would run jobs of `undeployed`, but are starting or failed to.
         problems: a sentence for each reason why jobs cannot run.
         recent_failures: the ids of up to 20 failed jobs, newest first.
         totals: state -> the jobs that have ended so since the oldest job runner started.
@@ -242,6 +258,7 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     gives_way: bool = False
     undeployed_schedules: list[ScheduleInfo] = []
+    awaited_modules: list[AwaitedModule] = []
 
 
 def seconds(time: int) -> float | None:

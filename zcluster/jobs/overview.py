@@ -6,19 +6,21 @@ A small queue is counted from its records. For a large one, the senior job runne
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Final, Literal
 
 from msgspec.structs import replace
 
 from zcluster.base.histogram import TASKS_MS
+from zcluster.base.problems import MODULE_STATES
 from zcluster.base.types import SECOND
 from zcluster.coordination.steps import Steps
 from zcluster.coordination.trend import Reading
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
-from zcluster.jobs.info import FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
+from zcluster.jobs.info import AwaitedModule, FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
 from zcluster.jobs.presence import Presence, site_of
 from zcluster.jobs.records import (
     ENDED,
@@ -33,9 +35,13 @@ from zcluster.jobs.records import (
 )
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.platform.clock import monotonic
+from zcluster.system import module_starts
+from zcluster.system.module_starts import ModuleStart, ModuleStarts
 from zcluster.text.formatting import plural, span_text
 
 EXACT_MAX: Final = 2_000
+SAMPLE_JOBS: Final = 100
+"""The jobs that are read to learn the functions of a large queue without a job runner."""
 DEPLOY: Final = "zcluster jobs deploy MODULE"
 OVERDUE: Final = 2 * SECOND
 """A schedule counts as held up once a run is this late."""
@@ -96,12 +102,28 @@ def _deployed(runners: Runners, with_guests: bool = True) -> set[str]:
     return functions
 
 
-def waiting_for(queue: str, record: JobRecord, runners: Runners, is_paused: bool = False) -> str:
-    """Return a sentence that says why a job waits."""
+def start_of(function: str, starts: ModuleStarts) -> ModuleStart | None:
+    """Return the module that will run a function's jobs, if it is starting or has failed to."""
+    start = starts.of_function(function)
+    if start is not None:
+        return start
+    # Deployments list no failure hooks, and those that an earlier release made list nothing at all.
+    start = starts.of_module(function.removeprefix(records.HOOK_PREFIX).partition(":")[0])
+    if start is not None and (function.startswith(records.HOOK_PREFIX) or not start.declared.functions):
+        return start
+    return None
+
+
+def waiting_for(
+    queue: str, record: JobRecord, runners: Runners, is_paused: bool = False, start: ModuleStart | None = None
+) -> str:
+    """Return a sentence that says why a job waits. `start`: the result of `start_of` for its function."""
     if record.state != "waiting":
         return ""
     deployed = _deployed(runners, with_guests=record.adoptable)
     wait = record.wait
+    if start is not None and record.function not in deployed:
+        return start.reason()
     if not deployed:
         return f"queue {queue!r} has no job runner; start one: {DEPLOY}"
     if record.function not in deployed:
@@ -131,16 +153,17 @@ def waiting_for(queue: str, record: JobRecord, runners: Runners, is_paused: bool
 
 def queues(directory: str) -> Steps[list[QueueInfo]]:
     """Describe each queue that has a job runner, a job or a schedule, or is paused."""
+    starts = module_starts.read(directory)
     infos = []
     for name in (yield from queue_names()):
-        info = yield from _queue_info(QueueKeys(name), directory)
+        info = yield from _queue_info(QueueKeys(name), directory, starts)
         if info.runners or any(info.counts.values()) or info.schedules or info.undeployed_schedules or info.paused:
             infos.append(info)
     return infos
 
 
 def read_backlog(queue: str, directory: str) -> Steps[Reading]:
-    return reading_of((yield from _queue_info(QueueKeys(queue), directory)))
+    return reading_of((yield from _queue_info(QueueKeys(queue), directory, module_starts.read(directory))))
 
 
 def reading_of(queue: QueueInfo) -> Reading:
@@ -177,7 +200,7 @@ def _count_jobs(summary: SummaryRecord) -> int:
     return sum(sum(counts.values()) for counts in summary.functions.values())
 
 
-def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
+def _queue_info(keys: QueueKeys, directory: str, starts: ModuleStarts) -> Steps[QueueInfo]:
     """Describe one queue. The counts come from its records if it is small, and else from the stored summary."""
     runners = yield from live_runners(keys, directory)
     stored = yield from stored_summary(keys)
@@ -198,9 +221,15 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
     unstartable = {name: why for name, why in stored.unstartable.items() if waiting.get(name) and name in deployed}
     is_paused = (yield from read(keys.paused)) is not None
     unserved = counts["waiting"]
-    if not runners:
+    unserved_by_function = dict(undeployed)
+    if not runners:  # the running jobs were interrupted, and wait too
         unserved += counts["running"]
-    problems = _problems(keys.queue, unserved, undeployed, deployed)
+        for function, by_state in summary.functions.items():
+            unserved_by_function[function] = waiting[function] + by_state.get("running", 0)
+    if starts.starts and not is_exact and not deployed:
+        unserved_by_function = yield from _with_uncounted(keys, unserved_by_function, unserved)
+    awaited = _awaited_modules(unserved_by_function, starts)
+    problems = _problems(keys.queue, unserved, undeployed, deployed, awaited)
     problems += [f"the jobs of {function} wait, because {why}" for function, why in unstartable.items()]
     if is_paused:
         problems.append(f"queue {keys.queue!r} is paused")
@@ -225,7 +254,31 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         unstartable=unstartable,
         paused=is_paused,
         gives_way=(yield from _gives_way(keys)),
+        awaited_modules=awaited,
     )
+
+
+def _with_uncounted(keys: QueueKeys, counted: Mapping[str, int], total: int) -> Steps[dict[str, int]]:
+    """Add the jobs that no summary has to the count of the most frequent function in a sample of the queue."""
+    stored = yield from listing(keys.jobs, limit=SAMPLE_JOBS)
+    sample = [record for record in map(records.JOB.try_read, stored.values()) if record is not None]
+    waiting = [record for record in sample if record.state == "waiting"]
+    counts = Counter(counted)
+    for function, _ in Counter(record.function for record in waiting or sample).most_common(1):
+        counts[function] += total - counts.total()
+    return counts
+
+
+def _awaited_modules(unserved: Mapping[str, int], starts: ModuleStarts) -> list[AwaitedModule]:
+    """Group the jobs that no job runner can run, counted by function, by the module for whose start they wait."""
+    awaited = []
+    start_by_function = {function: start_of(function, starts) for function, count in unserved.items() if count > 0}
+    for start in starts.starts:
+        functions = sorted(function for function, found in start_by_function.items() if found is start)
+        if functions:
+            waiting = sum(unserved[function] for function in functions)
+            awaited.append(AwaitedModule(module=start.module, state=start.state, functions=functions, waiting=waiting))
+    return awaited
 
 
 def _figures(queue: str, stored: SummaryRecord, current: SummaryRecord, runners: Runners) -> dict[str, FunctionInfo]:
@@ -379,14 +432,23 @@ def _is_unfinished(keys: QueueKeys, job_id: str) -> Steps[bool]:
     return record is not None and (not record.ended or bool(record.runner))
 
 
-def _problems(queue: str, unserved: int, undeployed: Mapping[str, int], deployed: set[str]) -> list[str]:
+def _problems(
+    queue: str, unserved: int, undeployed: Mapping[str, int], deployed: set[str], awaited: Sequence[AwaitedModule]
+) -> list[str]:
     """Return sentences about the jobs that no job runner can run. `unserved` counts them if none is deployed."""
 
     def wait(count: int) -> str:
         return f"{plural(count, 'job')} {'waits' if count == 1 else 'wait'} in queue {queue!r}"
 
-    if not deployed and not unserved:
-        return []
-    if not deployed:
-        return [f"{wait(unserved)}, which has no job runner"]
-    return [f"{wait(count)} for {function}, which is not deployed" for function, count in undeployed.items()]
+    problems = []
+    missing = dict(undeployed)
+    for module in awaited:
+        problems.append(f"{wait(module.waiting)} for the module {module.module}, which {MODULE_STATES[module.state]}")
+        unserved -= module.waiting
+        for function in module.functions:
+            missing.pop(function, None)
+    if deployed:
+        problems += [f"{wait(count)} for {function}, which is not deployed" for function, count in missing.items()]
+    elif unserved > 0:
+        problems.append(f"{wait(unserved)}, which has no job runner")
+    return problems

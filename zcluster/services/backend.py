@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.services.routing import RoutedCall
     from zcluster.services.validation import Validation
+    from zcluster.system.module_starts import ModuleStart
 
 program = ""
 """In a replica: `ServiceRecord.program` of its keeper."""
@@ -256,6 +257,9 @@ class ServiceBackend(Protocol):
 
     def is_deployed(self, name: str) -> bool:
         """Return whether a service that has no record at present may get one without a further deploy."""
+
+    def module_start(self, name: str) -> ModuleStart | None:
+        """Return the deployed module that has this service, if that is known to be starting or to have failed to."""
 
     def transport(self) -> Transport:
         """Return a transport for this process.

@@ -21,7 +21,8 @@ from zcluster.services.backend import PROBE, Blueprint, Question, Reading
 from zcluster.services.gauge import HANDED_BACK, GaugeFile
 from zcluster.services.routing import RoutedCall, Target
 from zcluster.shipping.program import Program
-from zcluster.system import deployments
+from zcluster.system import deployments, module_starts
+from zcluster.system.module_starts import ModuleStart
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.protocol import GRACE, Options
@@ -48,6 +49,9 @@ class ClusterServices(NamedTuple):
         directory = Path(self.directory)
         reports = (deployments.read_report(directory, one.name) for one in deployments.read_valid(directory))
         return any(report is None or report.error or name in report.services for report in reports)
+
+    def module_start(self, name: str) -> ModuleStart | None:
+        return module_starts.read(self.directory).of_service(name)
 
     def transport(self) -> ClusterTransport:
         return ClusterTransport(self.directory)

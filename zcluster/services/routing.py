@@ -444,7 +444,8 @@ class Route:
         if self.routes.store_error is not None:
             reason = f"the list of its replicas cannot be read: {self.routes.store_error}"
         elif record is None or (record.state == "draining" and not self._is_internal):
-            reason = "its deployed program is not running; see zcluster status"
+            start = self.routes.backend.module_start(self.name)
+            reason = "no running module has it; see zcluster status" if start is None else start.reason()
         elif record.state == "trial":
             reason = "its deploy has not finished"
         elif record.problem or (record.replicas and self._last_error is not None):

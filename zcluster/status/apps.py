@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from zcluster.status.job_problems import CRASHES_MIN
 from zcluster.status.records import ConsumerStatus, MethodStatus, RecentCalls, ServiceStatus, StreamStatus
 from zcluster.status.replies import Durations, JobRunner
 from zcluster.text.formatting import shorten
@@ -171,4 +172,6 @@ def _describe_consumer(
 
 def _why_down(runner: JobRunner) -> str:
     """Return why a job runner cannot keep its services and consumers alive, or "" if it can."""
+    if runner.state == "starting" and runner.quick_deaths >= CRASHES_MIN:
+        return "its job runner keeps crashing"
     return {"failed": "its job runner cannot start", "starting": "its job runner is starting"}.get(runner.state, "")

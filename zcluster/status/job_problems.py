@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from zcluster.base.problems import Fix, Problem
+from zcluster.base.problems import Facts, Fix, Problem
 from zcluster.status.replies import JobRunner
 from zcluster.system.deployments import Deployment
 from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
-    from zcluster.jobs.info import QueueInfo
+    from zcluster.jobs.info import AwaitedModule, QueueInfo
 
 CRASHES_MIN: Final = 3
 """A job runner that has died this often in a row soon after its start is reported."""
@@ -130,21 +130,37 @@ def _of_queues(
     """Explain the jobs that wait because no job runner has their function, or serves their queue."""
     pending = _pending_modules(runners)
     for queue in queues:
+        awaited = {function: module for module in queue.awaited_modules for function in module.functions}
         missing = sorted(queue.undeployed.items(), key=lambda item: -item[1])[:FUNCTIONS_MAX]
-        fixes = {name: _deploy_fixes(name, runners, inactive) for name, _ in missing}
-        waiting = queue.counts["waiting"]
+        fixes = {name: _deploy_fixes(name, runners, inactive) for name, _ in missing if name not in awaited}
         if any(runner.state != "draining" for runner in queue.runners):
             for function, count in missing:
                 facts = {"queue": queue.name, "function": function, "waiting": count}
-                yield Problem("jobs_not_deployed", facts=facts), fixes[function]
-        elif waiting or (queue.counts["running"] and not queue.runners):
-            if not queue.runners:  # the running jobs were interrupted, and wait too
-                waiting += queue.counts["running"]
+                if function in awaited:
+                    yield _of_awaited_module("jobs_not_deployed", facts, awaited[function])
+                else:
+                    yield Problem("jobs_not_deployed", facts=facts), fixes[function]
+            continue
+        waiting = queue.counts["waiting"]
+        if not queue.runners:  # the running jobs were interrupted, and wait too
+            waiting += queue.counts["running"]
+        for module in queue.awaited_modules:
+            yield _of_awaited_module("jobs_without_runner", {"queue": queue.name, "waiting": module.waiting}, module)
+            waiting -= module.waiting
+        if waiting > 0:
             problem = Problem("jobs_without_runner", facts={"queue": queue.name, "waiting": waiting})
             if fixes or pending or inactive:
                 yield problem, list(chain.from_iterable(fixes.values()))
             else:
                 yield problem, [_deploy("MODULE")]
+
+
+def _of_awaited_module(code: str, facts: Facts, module: AwaitedModule) -> tuple[Problem, list[Fix]]:
+    """Explain jobs whose module is deployed, but is starting or has failed to. Another deploy is not the remedy."""
+    problem = Problem(code, facts=facts | {"module": module.module, "module_state": module.state})
+    if module.state == "failed":
+        return problem, [Fix("logs", ("jobs",))]
+    return problem, []
 
 
 def _of_controls(queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fix]]]:

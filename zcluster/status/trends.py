@@ -22,11 +22,11 @@ def read_queues(client: Client, timeout: float) -> Readings:
 
 
 def read_groups(client: Client, timeout: float) -> Readings:
-    consumers = lag.deployed_consumers(client.systems.tasks.spec)
+    deployed = lag.deployed_consumers(client.systems.tasks.spec)
     readings: Readings = {}
     for stream in overview.streams(client, timeout):
         for group in stream.groups:
-            readings[group.stream, group.name] = lag.reading_of(group, stream.info, consumers)
+            readings[group.stream, group.name] = lag.reading_of(group, stream.info, deployed)
     return readings
 
 

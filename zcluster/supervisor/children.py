@@ -40,7 +40,7 @@ from zcluster.supervisor.restart import (
     memory_failure,
     unwritten_reason,
 )
-from zcluster.system import archive_control, deployments, run_files
+from zcluster.system import archive_control, deployments, module_starts, run_files
 from zcluster.system import process as system
 from zcluster.system.control import CLEANUP, Commands
 from zcluster.system.deployments import ARCHIVER, GATEWAY, JOBS, Declared, Deployment, Report
@@ -126,6 +126,13 @@ class Child:
         """Allow an immediate start, whatever ended the process."""
         self.failure = self.restart_at = None
         self.disk_full = False
+
+
+def _has_failed_to_start(child: Child) -> bool:
+    """Whether a job runner that has ended reported an error, or died unasked before its start had an outcome."""
+    if child.report is not None:
+        return bool(child.report.error)
+    return not child.asked_to_die and not asks_again(child.kind, child.exit_code)
 
 
 def _size_of(path: Path) -> int:
@@ -355,6 +362,8 @@ class Fleet:
         python = ""
         if child.kind in (JOBS, GATEWAY):
             deployments.report_path(self.spec.path, child.name).unlink(missing_ok=True)
+        if child.kind == JOBS and child.exit_ms is None and child.report is None:  # the first start in this slot
+            module_starts.record_outcome(self.spec.path, child.name, has_failed=False)
         if child.deployment is not None:
             brief = msgspec.structs.replace(child.deployment, declared=Declared())  # an argument's size is limited
             arguments.append(msgspec.json.encode(brief).decode())
@@ -529,6 +538,9 @@ class Fleet:
         """
         if not self.displaced:
             child.report = deployments.read_report(self.spec.path, child.name)
+            if child.kind == JOBS:
+                has_failed = child.deployment in self.deployments and _has_failed_to_start(child)
+                module_starts.record_outcome(self.spec.path, child.name, has_failed=has_failed)
             with suppress(OSError):
                 deployments.report_path(self.spec.path, child.name).unlink()
         if child.kind == JOBS and child.deployment not in self.deployments:
@@ -563,6 +575,7 @@ class Fleet:
                     if child.deployment is None or not child.deployment.python:
                         raise
                     child.report = Report(error=f"its Python no longer exists: {child.deployment.python}")
+                    module_starts.record_outcome(self.spec.path, child.name, has_failed=True)
                     child.restart_at = now + IMPORT_AGAIN_MS * MS
                 else:
                     started.append(child)

@@ -7,6 +7,8 @@
     node_failures
                  why nodes have given up, as a client can tell from their files
     deployments  the job modules for which the supervisor keeps a job runner, and their file
+    module_starts
+                 which deployed modules are starting, or have failed to
     request_counts
                  the gateway's counts of requests, and their file
     archive_control

@@ -52,6 +52,9 @@ class RayServices(NamedTuple):
     def is_deployed(self, name: str) -> bool:
         return True  # only a running program leaves a trace, and another may be starting
 
+    def module_start(self, name: str) -> None:
+        return None
+
     def transport(self) -> RayTransport:
         return RayTransport()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from zcluster.config import ClusterSpec
 from zcluster.coordination.steps import CALL_S, Steps
@@ -13,37 +14,48 @@ from zcluster.streams.groups import admin
 from zcluster.streams.groups.info import GroupInfo, describe
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.records import StreamInfo
-from zcluster.system import deployments
+from zcluster.system import deployments, module_starts
 from zcluster.system.deployments import ConsumerReport
+from zcluster.system.module_starts import ModuleStarts
+
+
+class Deployed(NamedTuple):
+    """The consumers that are deployed on this machine, and the modules that do not run theirs at present."""
+
+    consumers: Sequence[ConsumerReport] = ()
+    starts: ModuleStarts = ModuleStarts()
 
 
 def read(backend: StreamBackend, keys: Keys, host: ClusterSpec | None) -> Steps[Reading]:
     """Read the lag of one group. `host` is the cluster that runs this machine's deployed modules, if any."""
+    deployed = deployed_consumers(host)
     state = yield from admin.read_state(keys)
     stream = yield from backend.info(keys.stream, CALL_S)
-    return reading_of(describe(state, stream), stream, deployed_consumers(host))
+    return reading_of(describe(state, stream), stream, deployed)
 
 
-def deployed_consumers(host: ClusterSpec | None) -> list[ConsumerReport]:
+def deployed_consumers(host: ClusterSpec | None) -> Deployed:
+    if host is None:
+        return Deployed()
     reports: list[ConsumerReport] = []
-    if host is not None:
-        for deployment in deployments.read_valid(host.path):
-            reports += deployments.declared_now(host.path, deployment).consumers
-    return reports
+    for deployment in deployments.read_valid(host.path):
+        reports += deployments.declared_now(host.path, deployment).consumers
+    return Deployed(reports, module_starts.read(host.path))
 
 
-def reading_of(group: GroupInfo, stream: StreamInfo, consumers: Sequence[ConsumerReport]) -> Reading:
-    return Reading(monotonic(), group.lag, stream.end - group.lag, _reason(group, consumers))
+def reading_of(group: GroupInfo, stream: StreamInfo, deployed: Deployed) -> Reading:
+    return Reading(monotonic(), group.lag, stream.end - group.lag, _reason(group, deployed))
 
 
-def _reason(group: GroupInfo, consumers: Sequence[ConsumerReport]) -> str:
+def _reason(group: GroupInfo, deployed: Deployed) -> str:
     if group.blocked:
         return f"the record at offset {group.blocked[0].offset} fails: {group.blocked[0].error}"
     if group.compacted:
         return "retention has removed records that it has not read"
-    report = next((one for one in consumers if (one.stream, one.group) == (group.stream, group.name)), None)
+    report = next((one for one in deployed.consumers if (one.stream, one.group) == (group.stream, group.name)), None)
     if report is not None and report.problem:
         return report.problem
     if not group.members:
-        return "it has no members"
+        start = deployed.starts.of_consumer(group.stream, group.name)
+        return "it has no members" if start is None else start.reason()
     return "" if report is None else report.pace
