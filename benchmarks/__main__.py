@@ -1,4 +1,4 @@
-"""Measure zcluster beside its peers. A whole run rewrites the performance page, its chart and the README's headlines."""
+"""Measure zcluster beside its peers. A whole run rewrites the performance page, its chart and the README's table."""
 
 from __future__ import annotations
 
