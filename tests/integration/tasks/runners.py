@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import pickle
 import struct
@@ -17,6 +18,7 @@ from zcluster.shipping.program import Program
 from zcluster.tasks.protocol import KEYWORDS, RAISED, RETURNED
 
 _SIZE = struct.Struct("<Q")
+_START = "import gc; gc.disable(); from tests.integration.tasks.runners import serve; serve()"
 
 
 def write(file: BinaryIO, message: Any) -> None:
@@ -46,9 +48,8 @@ class Runner:
     def status(self, ready: PreparedCall, data: bytes, buffers: Any, flags: int) -> tuple[int, bytes, Any]:
         scope = ready.context
         if self._process is None:
-            command = [sys.executable, "-c", "from tests.integration.tasks.runners import serve; serve()"]
             self._process = subprocess.Popen(
-                command,
+                [sys.executable, "-c", _START],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 cwd=_ROOT,
@@ -104,6 +105,8 @@ def serve() -> None:
     os.dup2(2, 1)  # what tasks print must not get into the answers
     from zcluster.shipping.namespace import Namespace
 
+    gc.freeze()  # as in a real runner, no collection goes through the imported modules
+    gc.enable()
     namespace = Namespace(read(inbox))
     while True:
         try:
