@@ -13,6 +13,7 @@ from pathlib import Path
 from threading import get_native_id
 
 import pytest
+from _pytest.assertion.rewrite import AssertionRewritingHook
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.costs", "tests.depth", "tests.isolation", "tests.quick", "tests.skips"]
@@ -51,6 +52,17 @@ settings.load_profile("repeatable")
 COMPUTING = [Path(__file__).parent / name for name in ("crash", "sim")]
 """Of these tests, none depends on the time of day."""
 PRELOADED = ("cloudpickle", "msgspec", "psutil")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep pytest from rewriting zcluster's own assertions, as it does in every package that has a plugin.
+
+    Rewritten modules must be compiled a second time, and run more slowly. The runs of pytest that tests start on a
+    user's project still rewrite them.
+    """
+    if isinstance(hook := config.pluginmanager.rewrite_hook, AssertionRewritingHook):
+        hook._must_rewrite -= {name for name in hook._must_rewrite if name.partition(".")[0] == "zcluster"}
+        hook._marked_for_rewrite_cache.clear()
 
 
 def pytest_sessionstart() -> None:

@@ -132,9 +132,11 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    tests = ["released-programs", "test --libraries fail", "test --portable"]
+    tests = ["released-programs", f"test --computing {passed} fail", "test --libraries fail", "test --portable"]
     assert sorted(others) == ["check-packages", "differential --quick --conda", "docs", "hidden", *tests]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
+    assert ("bin/check-packages" in done.stderr) == ("check-packages" in failing)
+    assert ("bin/test --computing" in done.stderr) == ("test" in failing)
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
 
@@ -210,6 +212,7 @@ def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) ->
         ([], "--test", False),
         (["--passed=file"], "--test", False),
         (["--portable"], "--dev", False),
+        (["--computing", "--passed=file"], "--dev", False),
         (["--all", "--passed=file"], "--dev", True),
     ],
 )
@@ -223,7 +226,13 @@ def test_only_the_plain_run_does_without_the_development_tools(
     done = subprocess.run([sys.executable, script, *arguments], capture_output=True, text=True, check=True)
     assert done.stderr == kind
     assert ("static checks" in done.stdout) == has_static_checks
-    assert ("--quick" in done.stdout) == ("--all" not in arguments)
+    assert ("--quick" in done.stdout) == {"--all", "--computing"}.isdisjoint(arguments)
+    assert ("tests/sim" in done.stdout) == ("--computing" in arguments)
+
+
+def test_pytest_leaves_the_assertions_of_zcluster_as_they_are() -> None:
+    assert "@pytest_ar" in globals()
+    assert "@pytest_ar" not in vars(importlib.import_module("zcluster.sim.world"))
 
 
 def test_the_quick_run_has_an_end_to_end_test_for_every_guide() -> None:
