@@ -105,6 +105,7 @@ class _File(msgspec.Struct, frozen=True):
     curves: dict[str, _Curve] = {}
     error: dict[str, str] = {}
     machine_busy: bool = False
+    stalls: list[str] = []
 
 
 class Saved(NamedTuple):
@@ -113,6 +114,7 @@ class Saved(NamedTuple):
     runs: list[Run]
     error: str
     machine_busy: bool = False
+    stalls: Sequence[str] = ()
 
 
 class Pair(NamedTuple):
@@ -159,7 +161,7 @@ def read_saved(path: Path) -> Saved:
             runs = [*found.engines.values(), *found.policies.values()]
         if not runs:
             runs = [msgspec.json.decode(data, type=Run)]
-        return Saved(runs, found.error.get("message", ""), found.machine_busy)
+        return Saved(runs, found.error.get("message", ""), found.machine_busy, found.stalls)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
             f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"

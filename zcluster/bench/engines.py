@@ -94,8 +94,8 @@ class Measured:
 def median_result(results: Sequence[Result]) -> Result:
     """Merge several runs of the same load into one result.
 
-    Operations, errors, seconds and unsent requests are added up, and `max` is the largest. Throughput, each percentile
-    and the generator's processor share are medians over the runs that completed a request.
+    Operations, errors, seconds and unsent requests are added up; `max` and the stall are the longest of all runs.
+    Throughput, each percentile and the generator's processor share are medians over the runs that completed a request.
     """
     assert results
     if len(results) == 1:
@@ -106,17 +106,19 @@ def median_result(results: Sequence[Result]) -> Result:
             errors[name] = errors.get(name, 0) + count
     measured = [result for result in results if result.operations] or results
     services = [result.service for result in measured if result.service is not None]
+    latency = _median_summary([result.latency for result in measured])
     return msgspec.structs.replace(
         results[0],
         seconds=sum(result.seconds for result in results),
         operations=sum(result.operations for result in results),
         errors=sum(result.errors for result in results),
-        latency=_median_summary([result.latency for result in measured]),
+        latency=msgspec.structs.replace(latency, max=max(result.latency.max for result in results)),
         service=_median_summary(services) if services else None,
         unsent=sum(result.unsent for result in results),
         generator_cpu=median(result.generator_cpu for result in results),
         errors_by_type=errors,
         gaps=(),
+        stall_s=max(result.stall_s for result in results),
         median_per_s=median(result.throughput_per_s for result in measured),
     )
 

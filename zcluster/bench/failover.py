@@ -16,16 +16,30 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.bench.loops import Load, Result, drive
+from zcluster.bench.loops import STALL_NS, Load, Result, drive
 from zcluster.bench.scratch import PREFIX
 from zcluster.bench.workload import KvWork, kv_operation
 
 
 class Outage(NamedTuple):
-    """The length of an outage in `ms`, as `outage_ms` computes it, and the result of the load that ran meanwhile."""
+    """The length of an outage in `ms`, as `outage_ms` computes it, and the result of the load that ran meanwhile.
+
+    Unless it `has_ended` before the load did, `ms` is a lower bound.
+    """
 
     ms: float
     result: Result
+    has_ended: bool = True
+
+    def warning(self) -> str | None:
+        """Return a warning if `ms` is not all of the time without service."""
+        if not self.has_ended:
+            return f"the load ended before service was seen to return, so {self.ms:,.0f} ms is only a lower bound"
+        if self.result.stall_s * 1000 > self.ms + UNDER_WAY_NS / 1e6:
+            return f"apart from the outage of {self.ms:,.0f} ms, no request succeeded for {self.result.stall_s:.1f} s"
+        if self.result.latency.max / 1000 > self.ms + STALL_NS / 1e6:
+            return f"service returned after {self.ms:,.0f} ms, but a request waited {self.result.latency.max / 1e6:.1f} s"
+        return None
 
 
 async def strike_under_load(
@@ -51,7 +65,8 @@ async def strike_under_load(
         result = await running
     finally:
         running.cancel()
-    return Outage(outage_ms(result.gaps, struck_ns), result)
+    has_ended = result.last_success_ns > struck_ns + UNDER_WAY_NS
+    return Outage(outage_ms(result.gaps, struck_ns), result, has_ended)
 
 
 BEFORE_S = 0.5

@@ -7,6 +7,10 @@ A run is warm-up, then the measured window. A request belongs to the window if i
 within it; the run waits for the last of these, so one that hangs at the end is measured and not dropped (or counted as
 failed, if it hangs for ANSWER_S).
 
+The percentiles are those of the window's successful requests. So that no stall is hidden, the maximum also covers every
+other request that was under way in the window: begun in the warm-up, failed, or never answered. A failure counts if it
+happens after the warm-up.
+
 The hot path is `_closed_caller`: two clock readings and one append a request.
 
 Does not live here: what is asked for (`workload`).
@@ -33,6 +37,8 @@ ANSWER_S: Final = 30.0
 """A request that has no response this long after the run has failed; tasks have no time limit of their own."""
 DRAIN_S: Final = 5.0
 """An interrupted run waits this long for requests in flight, so that none is applied after the clean-up."""
+STALL_NS: Final = 500_000_000
+"""This much of the window without a success, while requests are due, is a stall."""
 _TICK_S: Final = 0.05
 _PROGRESS_NS: Final = 1_000_000_000
 _PROGRESS_SAMPLES: Final = 1000
@@ -63,6 +69,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         generator_cpu: The share of a core that the processes generating the load used.
         gaps: The (begin, end) of each stretch of at least `Load.gap_ms` without a success, in monotonic nanoseconds.
         median_per_s: The throughput, if this result merges several runs.
+        stall_s: The length of the longest stall (see STALL_NS), or 0.
+        last_success_ns: The time of the last success, on the clock of `gaps`.
     """
 
     kind: str
@@ -79,6 +87,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     errors_by_type: dict[str, int] = {}
     gaps: tuple[tuple[int, int], ...] = ()
     median_per_s: float = 0.0
+    stall_s: float = 0.0
+    last_success_ns: int = 0
 
     @property
     def throughput_per_s(self) -> float:
@@ -134,22 +144,46 @@ class RunState:
         self.gap_ns = int(load.gap_ms * 1e6) or 1 << 62
         self.gaps: list[tuple[int, int]] = []
         self.last_success = self.started
+        self.stall_ns = 0
         self.next_slot = 0
         self.sleeping: set[asyncio.Task[Any] | None] = set()  # callers of an open loop that wait for their slot
         self.processor_s = time.process_time()
         self._reported = self.begin
         self._reported_count = 0
+        self._notable_gap_ns = min(self.gap_ns, STALL_NS)
+        self._longest_wait_ns = 0  # of the requests that `latency` does not have
+        self._unreported_wait_ns = 0
 
-    def failed(self, error: Exception, counts: bool) -> None:
-        """Count a failed request by its type of error, if `counts` says that it belongs to the measured window."""
-        if counts:
+    def waited(self, start: int, now: int) -> None:
+        """Note the wait of a request that has no place in the percentiles, unless it has ended in the warm-up."""
+        if now >= self.begin:
+            self.raise_maximum(now - start)
+
+    def raise_maximum(self, wait_ns: int) -> None:
+        self._longest_wait_ns = max(self._longest_wait_ns, wait_ns)
+        self._unreported_wait_ns = max(self._unreported_wait_ns, wait_ns)
+
+    def failed(self, error: Exception, start: int, now: int) -> None:
+        """Count a failed request by its type of error, unless it has failed in the warm-up."""
+        if now >= self.begin:
             self.errors[type(error).__name__] += 1
+            self.raise_maximum(now - start)
 
     def succeeded(self, now: int) -> None:
         """Note the time of a success, and record the gap since the previous one if it was long enough."""
-        if now - self.last_success >= self.gap_ns:
-            self.gaps.append((self.last_success, now))
+        if now - self.last_success >= self._notable_gap_ns:
+            self.record_gap(self.last_success, now)
         self.last_success = now
+
+    def record_gap(self, first: int, last: int) -> None:
+        """Record a stretch without a success as a gap, and its part after the warm-up as a stall, if long enough."""
+        if last - first >= self.gap_ns:
+            self.gaps.append((first, last))
+        if self.load.rate is not None:
+            first += int(1e9 / self.load.rate)  # until then, no request may have been due
+        stall_ns = last - max(first, self.begin)
+        if stall_ns >= STALL_NS:
+            self.stall_ns = max(self.stall_ns, stall_ns)
 
     def progress(self, now: int) -> Progress:
         """Summarize the time since the last report. It samples the latencies: sorting all would stall the load."""
@@ -161,26 +195,27 @@ class RunState:
         seconds = max(1, now - self._reported) / 1e9
         self._reported = now
         self._reported_count = len(self.latency)
+        longest_ns = max(max(recent, default=0), self._unreported_wait_ns)
+        self._unreported_wait_ns = 0
         return Progress(
             elapsed_s=(now - self.begin) / 1e9,
             operations=len(self.latency),
             throughput_per_s=count / seconds,
             p50_us=sample[len(sample) // 2] / 1000,
             p99_us=sample[int(len(sample) * 0.99)] / 1000,
-            max_us=max(recent, default=0) / 1000,
+            max_us=longest_ns / 1000,
             errors=self.errors.total(),
         )
 
     def progress_due(self, now: int) -> bool:
         return now - self._reported >= _PROGRESS_NS
 
-    def result(self, kind: str, settings: dict[str, Any]) -> Result:
-        """Build the run's result. Call it once, at the end: it records the unsent requests and an unfinished gap."""
-        now = time.perf_counter_ns()
+    def result(self, kind: str, settings: dict[str, Any], now: int) -> Result:
+        """Build the result of a run that has ended at `now`. Call it once: it records unsent requests and a gap."""
         operations = len(self.latency)
         unsent = self._count_unsent()
-        if now - self.last_success >= self.gap_ns:
-            self.gaps.append((self.last_success, now))  # not over yet: this is a lower bound
+        self.record_gap(self.last_success, now)  # not over yet: this is a lower bound
+        latency = self.latency.summary()
         seconds = max(1, now - self.begin) / 1e9
         return Result(
             kind=kind,
@@ -189,13 +224,15 @@ class RunState:
             seconds=seconds,
             operations=operations,
             errors=self.errors.total(),
-            latency=self.latency.summary(),
+            latency=msgspec.structs.replace(latency, max=max(latency.max, self._longest_wait_ns / 1000)),
             settings=settings,
             service=self.service.summary() if self.service is not None else None,
             unsent=unsent,
             generator_cpu=(time.process_time() - self.processor_s) / seconds,
             errors_by_type=dict(self.errors),
             gaps=tuple(self.gaps),
+            stall_s=self.stall_ns / 1e9,
+            last_success_ns=self.last_success,
         )
 
     def slot_time(self, slot: int) -> int:
@@ -228,13 +265,18 @@ async def _closed_caller(run: RunState, operation: Operation) -> None:
         try:
             await operation()
         except Error as error:
-            run.failed(error, start >= begin)
+            run.failed(error, start, now())
             await asyncio.sleep(PAUSE_AFTER_ERROR_S)
             continue
+        except asyncio.CancelledError:
+            run.waited(start, now())
+            raise
         done = now()
         succeeded(done)
         if start >= begin:
             add(done - start)
+        else:
+            run.waited(start, done)
 
 
 async def _open_caller(run: RunState, operation: Operation) -> None:
@@ -257,13 +299,18 @@ async def _open_caller(run: RunState, operation: Operation) -> None:
         try:
             await operation()
         except Error as error:
-            run.failed(error, due >= run.begin)
+            run.failed(error, due, now())
             continue
+        except asyncio.CancelledError:
+            run.waited(due, now())
+            raise
         done = now()
         run.succeeded(done)
         if due >= run.begin:
             run.latency.add(done - due)
             service.add(done - start)
+        else:
+            run.waited(due, done)
 
 
 async def _observe(run: RunState, on_progress: OnProgress | None) -> None:
@@ -309,8 +356,10 @@ async def drive(
         except TimeoutError:
             if not limit.expired():
                 raise
-            run.errors["Timeout"] += sum(not each.done() for each in callers)
-        return run.result(kind, settings)
+            unanswered = [each for each in callers if each.cancel()]
+            run.errors["Timeout"] += len(unanswered)
+            await asyncio.gather(*unanswered, return_exceptions=True)  # each notes how long it has waited
+        return run.result(kind, settings, time.perf_counter_ns())
     finally:
         for task in (observer, *callers):
             task.cancel()
@@ -339,7 +388,7 @@ def run_blocking(
         try:
             operation()
         except (Error, TimeoutError) as error:
-            run.failed(error, start >= run.begin)
+            run.failed(error, start, now())
             time.sleep(PAUSE_AFTER_ERROR_S)
             continue
         done = now()
@@ -349,7 +398,9 @@ def run_blocking(
             run.latency.bound(1)
             if on_progress is not None and run.progress_due(done):
                 on_progress(run.progress(done))
-    return run.result(kind, settings)
+        else:
+            run.waited(start, done)
+    return run.result(kind, settings, now())
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:

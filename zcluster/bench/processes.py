@@ -21,12 +21,13 @@ from array import array
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from itertools import pairwise
 from multiprocessing.connection import Connection, Pipe
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.bench.loops import ANSWER_S, DRAIN_S, PAUSE_AFTER_ERROR_S, Load, OnProgress, Result, RunState
+from zcluster.bench.loops import ANSWER_S, DRAIN_S, PAUSE_AFTER_ERROR_S, STALL_NS, Load, OnProgress, Result, RunState
 from zcluster.errors import Error
 
 CLIENT_MODULES: Final = ("zcluster.api", "zcluster.client.kv.blocking", "zcluster.client.kv.cluster")
@@ -61,11 +62,26 @@ class _Schedule(NamedTuple):
             yield last
 
 
+class Gap(NamedTuple):
+    """A stretch of time without a success."""
+
+    first_ns: int
+    last_ns: int
+
+
 class _Interval(NamedTuple):
-    """The requests that one caller has begun in one interval."""
+    """The requests that one caller has begun in one interval, apart from those that have ended in the warm-up.
+
+    Attributes:
+        longest_wait_ns: of the requests that have failed, or have begun in the warm-up.
+        gaps: those of at least STALL_NS that a success has ended.
+    """
 
     latencies_ns: array[int]
     errors: Counter[str]
+    longest_wait_ns: int
+    gaps: list[Gap]
+    last_success_ns: int
     processor_s: float
     finished_ns: int
 
@@ -92,20 +108,42 @@ def run_processes(
                 pipe.send(schedule)
         processor_s = 0.0
         finished_ns = run.end
+        gaps: list[Gap] = []
+        intervals: list[_Interval] = []
         for interval_end in schedule.interval_ends():
-            intervals: list[_Interval] = [_receive(pipe) for pipe in pipes]
-            if interval_end <= run.begin:
-                continue
+            intervals = [_receive(pipe) for pipe in pipes]
             for interval in intervals:
                 run.latency.samples.extend(interval.latencies_ns)
                 run.errors.update(interval.errors)
-                processor_s += interval.processor_s
+                run.raise_maximum(interval.longest_wait_ns)
+                gaps += interval.gaps
                 finished_ns = max(finished_ns, interval.finished_ns)
+            if interval_end <= run.begin:
+                continue
+            processor_s += sum(interval.processor_s for interval in intervals)
             if on_progress is not None:
                 on_progress(run.progress(interval_end))
             run.latency.bound(len(run.latency))
-    seconds = (finished_ns - run.begin) / 1e9
-    return msgspec.structs.replace(run.result(kind, settings), seconds=seconds, generator_cpu=processor_s / seconds)
+    gaps += [Gap(interval.last_success_ns, finished_ns) for interval in intervals]
+    for gap in common_gaps(gaps, load.callers):
+        run.record_gap(*gap)
+    run.last_success = max(interval.last_success_ns for interval in intervals)
+    result = run.result(kind, settings, finished_ns)
+    return msgspec.structs.replace(result, generator_cpu=processor_s / result.seconds)
+
+
+def common_gaps(gaps: Sequence[Gap], callers: int) -> Iterator[Gap]:
+    """Yield the stretches in which none of the callers had a success, given the gaps of all of them.
+
+    >>> list(common_gaps([Gap(0, 5), Gap(5, 9), Gap(3, 7)], callers=2))
+    [Gap(first_ns=3, last_ns=5), Gap(first_ns=5, last_ns=7)]
+    """
+    changes = sorted([(gap.first_ns, 1) for gap in gaps] + [(gap.last_ns, -1) for gap in gaps])
+    waiting = 0
+    for (time_ns, change), (next_ns, _) in pairwise(changes):
+        waiting += change
+        if waiting == callers:
+            yield Gap(time_ns, next_ns)
 
 
 def _receive(pipe: Connection) -> Any:
@@ -192,22 +230,38 @@ def _run_caller(caller: Caller, number: int, pipe: Connection) -> None:
     with _reporting_failure(pipe), caller.connect(number) as call:
         pipe.send("ready")
         schedule: _Schedule = pipe.recv()
+        last_success_ns = schedule.started
         for interval_end in schedule.interval_ends():
-            pipe.send(_call_until(call, interval_end))
+            interval = _call_until(call, interval_end, schedule.begin, last_success_ns)
+            last_success_ns = interval.last_success_ns
+            pipe.send(interval)
         pipe.poll(None)  # exiting now would take the processor from the last requests of the others
 
 
-def _call_until(call: Call, end_ns: int) -> _Interval:
+def _call_until(call: Call, end_ns: int, begin_ns: int, last_success_ns: int) -> _Interval:
+    """Repeat the call until `end_ns`. The warm-up ends at `begin_ns`."""
     now = time.perf_counter_ns
     latencies_ns = array("q")
     errors: Counter[str] = Counter()
+    longest_wait_ns = 0
+    gaps = []
     processor_before_s = time.process_time()
     while (start := now()) < end_ns:
         try:
             call()
         except Error as error:
-            errors[type(error).__name__] += 1
+            if (done := now()) >= begin_ns:
+                errors[type(error).__name__] += 1
+                longest_wait_ns = max(longest_wait_ns, done - start)
             time.sleep(PAUSE_AFTER_ERROR_S)
-        else:
-            latencies_ns.append(now() - start)
-    return _Interval(latencies_ns, errors, time.process_time() - processor_before_s, now())
+            continue
+        done = now()
+        if done - last_success_ns >= STALL_NS:
+            gaps.append(Gap(last_success_ns, done))
+        last_success_ns = done
+        if start >= begin_ns:
+            latencies_ns.append(done - start)
+        elif done >= begin_ns:
+            longest_wait_ns = max(longest_wait_ns, done - start)
+    processor_s = time.process_time() - processor_before_s
+    return _Interval(latencies_ns, errors, longest_wait_ns, gaps, last_success_ns, processor_s, now())

@@ -30,6 +30,10 @@ PROMISED: Final = (
 )
 """The keys that every `bench --json` result has; programs rely on them."""
 
+LONG_WAIT_US: Final = 1e6
+LONG_WAIT_FACTOR: Final = 10
+"""A request gets a warning if it has waited LONG_WAIT_US, and this many times the 99th percentile."""
+
 _UNITS_US: Final = {"us": 1.0, "µs": 1.0, "ms": 1e3, "s": 1e6}
 
 
@@ -77,6 +81,16 @@ def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
         elif reached > objective.limit_us:
             missed.append(f"{objective.text}: reached {ms_text(reached)} ms")
     return missed
+
+
+def stall_warning(result: Result) -> str | None:
+    """Return a warning if all requests, or a few, have stalled. The percentiles of a closed loop show neither."""
+    longest = f"the longest wait was {ms_text(result.latency.max)} ms"
+    if result.stall_s:
+        return f"a stall: no request succeeded for {result.stall_s:.1f} s of the measured time, and {longest}"
+    if result.operations and result.latency.max >= max(LONG_WAIT_US, LONG_WAIT_FACTOR * result.latency.p99):
+        return f"some requests stalled: {longest}, although p99 is {ms_text(result.latency.p99)} ms"
+    return None
 
 
 def variant_label(settings: Mapping[str, Any], names: Iterable[str]) -> str:
@@ -157,10 +171,10 @@ def header(callers: int | str, known: Mapping[str, Any], engine: str = "") -> st
 
 
 def progress_line(progress: Progress) -> str:
-    return (
-        f"{progress.elapsed_s:5.1f}s {progress.throughput_per_s:9,.0f}/s  p50 {ms_text(progress.p50_us)}"
-        f"  p99 {ms_text(progress.p99_us)}  max {ms_text(progress.max_us)} ms  errors {progress.errors}"
-    )
+    latency = "no request completed"
+    if progress.throughput_per_s:
+        latency = f"p50 {ms_text(progress.p50_us)}  p99 {ms_text(progress.p99_us)}  max {ms_text(progress.max_us)} ms"
+    return f"{progress.elapsed_s:5.1f}s {progress.throughput_per_s:9,.0f}/s  {latency}  errors {progress.errors}"
 
 
 def table(result: Result) -> str:
@@ -199,6 +213,7 @@ def to_json(result: Result) -> dict[str, Any]:
         "version": 1,
         "generator_cpu": round(result.generator_cpu, 4),
         "errors_by_type": result.errors_by_type,
+        "stall_s": round(result.stall_s, 3),
     }
     if result.service is not None:
         encoded["service_us"] = _percentiles(result.service)

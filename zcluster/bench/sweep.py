@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.bench.loops import Load, OnProgress, Result, run_load
-from zcluster.bench.report import PROMISED, ms_text, to_json
+from zcluster.bench.report import PROMISED, ms_text, stall_warning, to_json
 from zcluster.bench.workload import KvWork, kv_settings, noop, prepared_operation, task_settings
 from zcluster.text.formatting import plural
 
@@ -143,18 +143,29 @@ def curves_to_json(curves: Sequence[Curve]) -> dict[str, Any]:
     return first | {"curves": by_label}
 
 
-STEP_TITLES: Final = f"{'callers':>7} {'operations/s':>13} {'p50 ms':>8} {'p99 ms':>8} {'errors':>7}"
+STEP_TITLES: Final = f"{'callers':>7} {'operations/s':>13} {'p50 ms':>8} {'p99 ms':>8} {'max ms':>8} {'errors':>7}"
 
 
 def step_line(step: Result) -> str:
     """Format a step as a row of the table whose header is STEP_TITLES."""
     if not step.operations:
-        return f"{step.callers:7,} {'no result':>13} {'-':>8} {'-':>8} {step.errors:7,}"
+        return f"{step.callers:7,} {'no result':>13} {'-':>8} {'-':>8} {'-':>8} {step.errors:7,}"
     latency = step.latency
     return (
         f"{step.callers:7,} {step.throughput_per_s:13,.0f} {ms_text(latency.p50):>8} {ms_text(latency.p99):>8}"
-        f" {step.errors:7,}"
+        f" {ms_text(latency.max):>8} {step.errors:7,}"
     )
+
+
+def stall_warnings(curves: Sequence[Curve]) -> list[str]:
+    """Return a warning for each step that has stalled."""
+    warnings = []
+    for curve in curves:
+        for step in curve.steps:
+            if warning := stall_warning(step):
+                name = ", ".join(filter(None, [curve.label, plural(step.callers, "caller")]))
+                warnings.append(f"{name}: {warning}")
+    return warnings
 
 
 def summary_lines(curves: Sequence[Curve]) -> list[str]:

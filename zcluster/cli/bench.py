@@ -24,6 +24,7 @@ from zcluster.cli.bench_shared import (
     no_result,
     reason,
     report_other_work,
+    report_stalls,
     why_nothing,
 )
 from zcluster.cli.bench_sweep import sweep
@@ -189,7 +190,7 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
         engine = BOTH
     load, objectives = _understood(given)
     outcome = measure_engines(app, plan_engines(engine, given, load, work), objectives)
-    code = _conclude(app, given, outcome.encoded, outcome.missed, outcome.runs)
+    code = _conclude(app, given, outcome.encoded, outcome.missed, outcome.runs, outcome.outage_warnings)
     if outcome.cut_short is not None:
         raise outcome.cut_short  # what there is has been said: this adds the reason, and the exit code
     ctx.exit(code)
@@ -379,19 +380,32 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
     return load, objectives
 
 
+def _stall_warnings(runs: Sequence[tuple[str, Result]]) -> list[str]:
+    from zcluster.bench.report import stall_warning
+
+    return [": ".join(filter(None, [name, warning])) for name, result in runs if (warning := stall_warning(result))]
+
+
 def _conclude(
-    app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], runs: Sequence[tuple[str, Result]]
+    app: App,
+    given: dict[str, Any],
+    encoded: dict[str, Any],
+    missed: list[str],
+    runs: Sequence[tuple[str, Result]],
+    other_stalls: Sequence[str] = (),
 ) -> int:
-    """Print and save a result's JSON, and report a busy machine, empty runs and missed objectives.
+    """Print and save a result's JSON, and report stalls, a busy machine, empty runs and missed objectives.
 
     The file of --output is not written if no run has completed a request.
 
     Args:
         runs: every run with its name, which is empty for the running cluster.
+        other_stalls: warnings about loads that are not among `runs`.
 
     Returns:
         The exit code.
     """
+    encoded |= report_stalls(app, [*_stall_warnings(runs), *other_stalls])
     encoded |= report_other_work(app, is_temporary=any(name for name, _ in runs))
     if given["slo"]:
         encoded["slo"] = {"objectives": [part.strip() for text in given["slo"] for part in text.split(",")]}
@@ -460,6 +474,9 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     busy = [name for name, each in saved.items() if each.machine_busy]
     for name in busy:
         app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
+    for name, each in saved.items():
+        for warning in each.stalls:
+            app.warn(escape(f"{name}: {warning}"))
     for line in comparison.difference_lines(comparison.differences(pairs)):
         app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
@@ -537,20 +554,25 @@ class Teller:
     def killed(self, number: int, engine: str, kill: int, outage: Outage) -> None:
         """Print how long the service was interrupted after one kill of the leader."""
         title = f"{self._title(number, engine)}, kill {kill}"
-        self._app.step(title, f"{outage.ms:9,.1f} ms without service ({leader_word(engine)} killed)")
+        figures = f"{outage.ms:9,.1f} ms without service ({leader_word(engine)} killed)"
+        if outage.result.errors:
+            figures += f"  errors {outage.result.errors:,}"
+        self._app.step(title, figures)
 
 
 class Outcome(NamedTuple):
     """The result of `measure_engines`.
 
     `encoded` is the object for --json. `missed` has a sentence for each missed objective, and `runs` each round with
-    its name. `cut_short` is the exception that ended the benchmark early, if any.
+    its name. `cut_short` is the exception that ended the benchmark early, if any. `outage_warnings` has a sentence for
+    each kill whose recovery time leaves out a stall.
     """
 
     encoded: dict[str, Any]
     missed: list[str]
     runs: list[tuple[str, Result]]
     cut_short: BaseException | None
+    outage_warnings: Sequence[str] = ()
 
 
 def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outcome:
@@ -584,9 +606,14 @@ def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outc
         prefix = f"{name}: " if both else ""
         missed += [prefix + sentence for sentence in check_objectives(result, objectives)]
     runs = []
+    outage_warnings = []
     for name, each in measured.items():
         runs += [(f"{name}, round {number}", result) for number, result in enumerate(each.results, start=1)]
-    return Outcome(encoded, missed, runs, cut_short)
+        for number, outage in enumerate(each.outages):
+            if warning := outage.warning():
+                rounds_before, kills_before = divmod(number, wanted.kills)
+                outage_warnings.append(f"{name}, round {rounds_before + 1}, kill {kills_before + 1}: {warning}")
+    return Outcome(encoded, missed, runs, cut_short, outage_warnings)
 
 
 def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zcluster.cli.shared.app import App
 from zcluster.config import find_directory
+from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.bench import Result
@@ -85,6 +86,13 @@ def report_other_work(app: App, is_temporary: bool) -> dict[str, Any]:
     return {"other_cpu": other_cores, "machine_busy": warning is not None}
 
 
+def report_stalls(app: App, warnings: Sequence[str]) -> dict[str, Any]:
+    """Print the warnings about stalls. Return the fields for the result."""
+    for warning in warnings:
+        app.warn(escape(warning))
+    return {"stalls": list(warnings)}
+
+
 def reason(cut_short: BaseException) -> dict[str, str]:
     """Why a measurement ended early, as part of its result."""
     if isinstance(cut_short, KeyboardInterrupt):
@@ -101,4 +109,6 @@ def why_nothing(result: Result) -> str:
     """Explain a run that has completed nothing."""
     if result.errors:
         return f"no request succeeded: {', '.join(result.errors_by_type)}"
+    if result.stall_s or result.unsent:
+        return "no request began in the measured time, because those of the warm-up were still waiting"
     return "no request began in the measured time; raise --duration"

@@ -16,6 +16,7 @@ from zcluster.cli.bench_shared import (
     no_result,
     reason,
     report_other_work,
+    report_stalls,
     why_nothing,
 )
 from zcluster.cli.main import verb
@@ -253,9 +254,9 @@ def _report(
     """Show the plot and the knees, and write the files. A sweep that has completed nothing replaces no file."""
     from zcluster.bench.plot import to_svg, to_text
     from zcluster.bench.report import shared_settings, subject
-    from zcluster.bench.sweep import curves_to_json, summary_lines
+    from zcluster.bench.sweep import curves_to_json, stall_warnings, summary_lines
 
-    encoded = curves_to_json(curves) | report_other_work(app, is_temporary)
+    encoded = curves_to_json(curves) | report_stalls(app, stall_warnings(curves)) | report_other_work(app, is_temporary)
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
     elif not all(curve.steps[-1].operations for curve in curves):
