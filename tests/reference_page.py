@@ -97,7 +97,7 @@ SLOW_FIELDS: Final = {
     "demo": set(Fields().known["demo"]),
     "bench kv": {"engines", "failover", "rounds"},
     "bench sweep": {"curves"},
-    "bench tasks": {"policies", "policy_error"},
+    "bench tasks": {"policies", "policy_error", "round_trip"},
     "actors": {*Fields().known["actors"], *Fields().known["actor"]},
     "actors end": set(Fields().known["actors end"]),
     "mapreduce": set(Fields().known["mapreduce"]),

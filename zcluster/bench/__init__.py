@@ -6,6 +6,7 @@
     other_work    the processor time that other programs use meanwhile
     scratch       the keys of a run: a prefix of their own, removed at the end
     workload      what a cluster is asked for by them: `run_kv`, `run_tasks`
+    placement     which worker ran each task, and by which path
     balancing     balancing policies side by side, on tasks of mixed lengths
     streams       the workload of `bench streams`
     report        a result as text, as JSON, and judged against service-level objectives
@@ -15,6 +16,7 @@
     sweep         a throughput-latency curve, step by step, and its knee
     variants      sweeps of private clusters that differ in a setting, taking turns
     plot          curves as SVG, or in characters
+    labels        the room that text takes in a plot
 
 Not here: the peers and the scenarios (benchmarks/).
 

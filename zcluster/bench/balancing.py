@@ -1,7 +1,8 @@
 """Compare balancing policies: each gets a private cluster and the same sequence of tasks of mixed lengths.
 
 The tasks sleep, so the figures show how they were placed, whatever the number of processors. Each length has a function
-of its own, which lets a policy tell them apart by `task.function` or `task.expected_s`.
+of its own, which lets a policy tell them apart by `task.function` or `task.expected_s`. Afterwards, one caller
+measures the round trip of no-op tasks on the same cluster.
 """
 
 from __future__ import annotations
@@ -14,48 +15,73 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster.bench.comparison import FIGURES, figure_text, run_of
 from zcluster.bench.engines import start_private
-from zcluster.bench.loops import Load, OnProgress, Result, run_load
+from zcluster.bench.loops import Load, OnProgress, Result
+from zcluster.bench.placement import Placement, path_of, report_placement, shares
 from zcluster.bench.report import PERCENTILES, TITLES, to_json
-from zcluster.bench.workload import run_settings
-from zcluster.config import BALANCERS, Settings
+from zcluster.bench.workload import run_async_tasks, run_settings, run_tasks
+from zcluster.config import BALANCERS, Settings, make_settings
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.api import Client
 
+ALL: Final = "all"
 SEED: Final = 1
 START_S: Final = 120.0
 MIX_TEXT: Final = "80% 0.2 ms, 15% 5 ms, 5% 50 ms"
 ROUNDS: Final = 100
 """The sequence repeats after this many shuffled rounds of MIX."""
+ROUND_TRIP_S: Final = 1.0
+ROUND_TRIP_WARMUP_S: Final = 0.25
 
 
-def short() -> None:
+def short() -> Placement:
     time.sleep(0.0002)
+    return report_placement()
 
 
-def medium() -> None:
+def medium() -> Placement:
     time.sleep(0.005)
+    return report_placement()
 
 
-def long() -> None:
+def long() -> Placement:
     time.sleep(0.05)
+    return report_placement()
 
 
 MIX: Final = (short,) * 80 + (medium,) * 15 + (long,) * 5
 
 
 class Trial(NamedTuple):
-    """One policy's result. `failure`: its last error, if the fallback has placed any of the tasks."""
+    """One policy's result. `failure`: its last error, if the fallback has placed any of the tasks.
+
+    `result` is that of the mixed tasks, and `round_trip` that of no-op tasks, one at a time.
+    """
 
     policy: str
     result: Result
     failure: str | None
+    round_trip: Result | None = None
 
 
-def task_sequence() -> list[Callable[[], None]]:
+def task_sequence() -> list[Callable[[], Placement]]:
     rng = random.Random(SEED)
     return [task for _ in range(ROUNDS) for task in rng.sample(MIX, len(MIX))]
+
+
+def policy_names(given: Sequence[str]) -> list[str]:
+    """Return the policies as the settings name them, each once. ALL stands for the built-in ones.
+
+    Raises:
+        InvalidInput: A name is neither a built-in policy nor `module:function`.
+    """
+    names: list[str] = []
+    for name in given:
+        names += BALANCERS if name == ALL else [make_settings(balance=name).balance]
+    return list(dict.fromkeys(names))
 
 
 def policies_to_compare(chosen: Sequence[str]) -> list[str]:
@@ -71,10 +97,8 @@ def run_mix(client: Client, load: Load, on_progress: OnProgress | None = None) -
     workers = settings.workers * settings.nodes
     for future in [client.submit(task) for task in (long, medium, short) for _ in range(workers)]:
         future.result(START_S)  # the start of the runners must not count, however short the warm-up is
-    tasks = cycle(task_sequence())
-    submit = client.aio.submit
     conditions = run_settings(client, load, task="mixed", mix=MIX_TEXT, seed=SEED)
-    return run_load("tasks", load, lambda: submit(next(tasks)), conditions, on_progress)
+    return run_async_tasks(client, load, conditions, on_progress, cycle(task_sequence()).__next__)
 
 
 def policy_error(cluster: Cluster) -> str | None:
@@ -89,8 +113,11 @@ def run_trial(settings: Settings, load: Load, on_progress: OnProgress | None = N
     Raises:
         Exception: What starting a cluster raises; failed tasks are counted.
     """
+    one_at_a_time = Load(callers=1, duration_s=min(load.duration_s, ROUND_TRIP_S), warmup_s=ROUND_TRIP_WARMUP_S)
     with start_private(settings) as cluster, cluster.connect() as client:
-        return Trial(settings.balance, run_mix(client, load, on_progress), policy_error(cluster))
+        result = run_mix(client, load, on_progress)
+        round_trip = run_tasks(client, one_at_a_time)
+        return Trial(settings.balance, result, policy_error(cluster), round_trip)
 
 
 def trials_table(trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
@@ -98,16 +125,49 @@ def trials_table(trials: Sequence[Trial]) -> tuple[list[str], list[list[str]]]:
     header = ["POLICY", "TASKS/S", *(f"{TITLES.get(name, name)} ms" for name in PERCENTILES), "ERRORS"]
     rows = [
         [
-            policy + (" (failed)" if failure else ""),
-            *(figure_text(run_of(result), name) for name in FIGURES),
-            f"{result.errors:,}",
+            trial.policy + (" (failed)" if trial.failure else ""),
+            *(figure_text(run_of(trial.result), name) for name in FIGURES),
+            f"{trial.result.errors:,}",
+            " ".join(f"{share:>4}" for _, share in shares(trial.result)),
         ]
-        for policy, result, failure in trials
+        for trial in trials
     ]
-    return header, rows
+    return [*header, "EACH WORKER'S SHARE"], rows
+
+
+def _path_lines(trials: Sequence[Trial]) -> list[str]:
+    """Say by which path the mixed tasks went, with one line for all policies whose path was the same."""
+    policies_by_path: dict[str, list[str]] = {}
+    for trial in trials:
+        if path := path_of(trial.result):
+            policies_by_path.setdefault(path, []).append(trial.policy)
+    if len(policies_by_path) == 1:
+        return [f"path: {path}" for path in policies_by_path]
+    return [escape(f"path with {', '.join(policies)}: {path}") for path, policies in policies_by_path.items()]
+
+
+def trials_text(trials: Sequence[Trial]) -> str:
+    """Format a comparison: a table for the mixed tasks, and one for the round trips."""
+    lines = [*plain_table(*trials_table(trials)), *_path_lines(trials)]
+    figures = ("p50", "p99", "max")
+    rows = [
+        [policy, *(figure_text(run_of(trip), name) for name in figures), f"{trip.errors:,}", path_of(trip)]
+        for policy, trip in round_trips(trials)
+    ]
+    if rows:
+        lines += ["", "round trip of a no-op task, one at a time"]
+        lines += plain_table(["POLICY", *(f"{name} ms" for name in figures), "ERRORS", "PATH"], rows)
+    return "\n".join(lines)
+
+
+def round_trips(trials: Sequence[Trial]) -> list[tuple[str, Result]]:
+    """Return each policy's name with its round trips."""
+    return [(trial.policy, trial.round_trip) for trial in trials if trial.round_trip is not None]
 
 
 def trials_to_json(trials: Sequence[Trial]) -> dict[str, Any]:
     """Return the first policy's result, with those of all policies under `policies`."""
     policies = {trial.policy: to_json(trial.result) | {"policy_error": trial.failure} for trial in trials}
+    for policy, round_trip in round_trips(trials):
+        policies[policy]["round_trip"] = to_json(round_trip)
     return policies[trials[0].policy] | {"policies": policies}

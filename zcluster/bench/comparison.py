@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.bench.loops import Result
+from zcluster.bench.placement import path_text
 from zcluster.bench.report import PERCENTILES, TITLES, ms_text, variant_label
 from zcluster.config import decode_text, program
 from zcluster.errors import InvalidInput
@@ -59,6 +60,7 @@ class Run(msgspec.Struct, frozen=True):
     throughput_per_s: float
     latency_us: Latency
     settings: dict[str, Any] = {}
+    direct_tasks: int | None = None
 
     @property
     def engine(self) -> str:
@@ -133,6 +135,7 @@ def run_of(result: Result) -> Run:
         throughput_per_s=result.throughput_per_s,
         latency_us=Latency(*(getattr(result.latency, name) for name in PERCENTILES)),
         settings=result.settings,
+        direct_tasks=result.direct_tasks,
     )
 
 
@@ -355,6 +358,22 @@ def comparison_table(pairs: Sequence[Pair]) -> list[list[str]]:
     return table
 
 
+def path_lines(pairs: Sequence[Pair]) -> list[str]:
+    """Say by which path the tasks of A and B went. Runs that differ in it are named. Older files do not record it."""
+    lines = []
+    for side, runs in (("A", [pair.a for pair in pairs]), ("B", [pair.b for pair in pairs])):
+        paths = [path_text(run.direct_tasks, run.operations) for run in runs]
+        usual = max(paths, key=paths.count)
+        others = []
+        for run, path in zip(runs, paths, strict=True):
+            if path and path != usual:
+                name = filter(None, [variant_label(run.settings, _varying(runs)), plural(run.callers, "caller")])
+                others.append(f"   except with {', '.join(name)}: {path}")
+        if any(paths):
+            lines += [f"path of {side}: {usual or 'no result'}", *others]
+    return lines
+
+
 def figure_title(name: str) -> str:
     if name == THROUGHPUT:
         return "operations/s"
@@ -402,4 +421,5 @@ def ratios(pairs: Sequence[Pair]) -> dict[str, Any]:
 
 def _run_to_json(run: Run) -> dict[str, Any]:
     fields = msgspec.to_builtins(run)
-    return {"engine": run.engine} | {name: value for name, value in fields.items() if name != "settings"}
+    left_out = ("settings", "direct_tasks")
+    return {"engine": run.engine} | {name: value for name, value in fields.items() if name not in left_out}

@@ -38,7 +38,9 @@ class Outage(NamedTuple):
         if self.result.stall_s * 1000 > self.ms + UNDER_WAY_NS / 1e6:
             return f"apart from the outage of {self.ms:,.0f} ms, no request succeeded for {self.result.stall_s:.1f} s"
         if self.result.latency.max / 1000 > self.ms + STALL_NS / 1e6:
-            return f"service returned after {self.ms:,.0f} ms, but a request waited {self.result.latency.max / 1e6:.1f} s"
+            return (
+                f"service returned after {self.ms:,.0f} ms, but a request waited {self.result.latency.max / 1e6:.1f} s"
+            )
         return None
 
 

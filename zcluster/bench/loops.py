@@ -71,6 +71,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         median_per_s: The throughput, if this result merges several runs.
         stall_s: The length of the longest stall (see STALL_NS), or 0.
         last_success_ns: The time of the last success, on the clock of `gaps`.
+        tasks_by_worker: How many of the operations each worker ran, if they are tasks.
+        direct_tasks: How many of them went direct to a lent worker; None unless they are tasks.
     """
 
     kind: str
@@ -89,6 +91,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     median_per_s: float = 0.0
     stall_s: float = 0.0
     last_success_ns: int = 0
+    tasks_by_worker: dict[str, int] = {}
+    direct_tasks: int | None = None
 
     @property
     def throughput_per_s(self) -> float:
@@ -100,6 +104,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 OnProgress = Callable[[Progress], None]
+OnAnswer = Callable[[Any], None]
+"""Receives the return value of each request that counts in `Result.operations`."""
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,7 +261,7 @@ class RunState:
         return unsent
 
 
-async def _closed_caller(run: RunState, operation: Operation) -> None:
+async def _closed_caller(run: RunState, operation: Operation, on_answer: OnAnswer | None) -> None:
     """Send one request after the other until the run ends. The loop uses local names, for speed."""
     now = time.perf_counter_ns
     add = run.latency.add
@@ -263,7 +269,7 @@ async def _closed_caller(run: RunState, operation: Operation) -> None:
     succeeded = run.succeeded
     while (start := now()) < run.end:
         try:
-            await operation()
+            answer = await operation()
         except Error as error:
             run.failed(error, start, now())
             await asyncio.sleep(PAUSE_AFTER_ERROR_S)
@@ -275,11 +281,13 @@ async def _closed_caller(run: RunState, operation: Operation) -> None:
         succeeded(done)
         if start >= begin:
             add(done - start)
+            if on_answer is not None:
+                on_answer(answer)
         else:
             run.waited(start, done)
 
 
-async def _open_caller(run: RunState, operation: Operation) -> None:
+async def _open_caller(run: RunState, operation: Operation, on_answer: OnAnswer | None) -> None:
     """Take the next slot of the schedule, wait for its time and send its request, until the run ends."""
     now = time.perf_counter_ns
     service = run.service
@@ -297,7 +305,7 @@ async def _open_caller(run: RunState, operation: Operation) -> None:
             run.sleeping.discard(task)
         start = now()
         try:
-            await operation()
+            answer = await operation()
         except Error as error:
             run.failed(error, due, now())
             continue
@@ -309,6 +317,8 @@ async def _open_caller(run: RunState, operation: Operation) -> None:
         if due >= run.begin:
             run.latency.add(done - due)
             service.add(done - start)
+            if on_answer is not None:
+                on_answer(answer)
         else:
             run.waited(due, done)
 
@@ -328,7 +338,12 @@ async def _observe(run: RunState, on_progress: OnProgress | None) -> None:
 
 
 async def drive(
-    kind: str, load: Load, operation: Operation, settings: dict[str, Any], on_progress: OnProgress | None = None
+    kind: str,
+    load: Load,
+    operation: Operation,
+    settings: dict[str, Any],
+    on_progress: OnProgress | None = None,
+    on_answer: OnAnswer | None = None,
 ) -> Result:
     """Run `operation` under `load` in the running event loop.
 
@@ -338,7 +353,7 @@ async def drive(
     run = RunState(load.check())
     caller = _closed_caller if load.rate is None else _open_caller
     observer = asyncio.create_task(_observe(run, on_progress))
-    callers = [asyncio.create_task(caller(run, operation)) for _ in range(load.callers)]
+    callers = [asyncio.create_task(caller(run, operation, on_answer)) for _ in range(load.callers)]
     work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
     observer.add_done_callback(lambda _: work.cancel())  # the observer ends only if `on_progress` raises
     try:
@@ -375,7 +390,12 @@ async def _drain(run: RunState, callers: list[asyncio.Task[None]]) -> None:
 
 
 def run_blocking(
-    kind: str, load: Load, operation: Callable[[], object], settings: dict[str, Any], on_progress: OnProgress | None
+    kind: str,
+    load: Load,
+    operation: Callable[[], object],
+    settings: dict[str, Any],
+    on_progress: OnProgress | None,
+    on_answer: OnAnswer | None = None,
 ) -> Result:
     """Run a closed loop with one caller in the calling thread, for operations of the blocking API."""
     run = RunState(load.check())
@@ -386,7 +406,7 @@ def run_blocking(
             processor_started = True
             run.processor_s = time.process_time()
         try:
-            operation()
+            answer = operation()
         except (Error, TimeoutError) as error:
             run.failed(error, start, now())
             time.sleep(PAUSE_AFTER_ERROR_S)
@@ -396,6 +416,8 @@ def run_blocking(
         if start >= run.begin:
             run.latency.add(done - start)
             run.latency.bound(1)
+            if on_answer is not None:
+                on_answer(answer)
             if on_progress is not None and run.progress_due(done):
                 on_progress(run.progress(done))
         else:
@@ -409,8 +431,13 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
 
 def run_load(
-    kind: str, load: Load, operation: Operation, settings: dict[str, Any], on_progress: OnProgress | None = None
+    kind: str,
+    load: Load,
+    operation: Operation,
+    settings: dict[str, Any],
+    on_progress: OnProgress | None = None,
+    on_answer: OnAnswer | None = None,
 ) -> Result:
     """Run `drive` in a new event loop."""
     with asyncio.Runner(loop_factory=_event_loop if load.rate is not None else None) as runner:
-        return runner.run(drive(kind, load, operation, settings, on_progress))
+        return runner.run(drive(kind, load, operation, settings, on_progress, on_answer))

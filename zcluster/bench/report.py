@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.bench.loops import Progress, Result
+from zcluster.bench.placement import path_of, shares
 from zcluster.bench.recorder import Summary
 from zcluster.errors import InvalidInput
 from zcluster.text.formatting import plural
@@ -191,6 +192,9 @@ def table(result: Result) -> str:
         f"throughput {result.throughput_per_s:,.0f}/s · errors {result.errors:,}"
         f" · load generator CPU {result.generator_cpu:.0%}"
     )
+    if path := path_of(result):
+        lines.append(f"{'path':<10} {path}")
+        lines.append(f"{'workers':<10} " + " · ".join(f"{worker} {share}" for worker, share in shares(result)))
     if result.unsent:
         lines.append(f"did not keep up: {result.unsent:,} requests were due and never sent")
     if result.errors_by_type:
@@ -218,6 +222,9 @@ def to_json(result: Result) -> dict[str, Any]:
     if result.service is not None:
         encoded["service_us"] = _percentiles(result.service)
         encoded["unsent"] = result.unsent
+    if result.direct_tasks is not None:
+        encoded["tasks_by_worker"] = result.tasks_by_worker
+        encoded["direct_tasks"] = result.direct_tasks
     return encoded
 
 

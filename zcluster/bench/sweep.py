@@ -13,15 +13,15 @@ raises throughput by a larger factor than latency. A curve whose last step still
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 
 from zcluster.bench.loops import Load, OnProgress, Result, run_load
+from zcluster.bench.placement import path_of
 from zcluster.bench.report import PROMISED, ms_text, stall_warning, to_json
-from zcluster.bench.workload import KvWork, kv_settings, noop, prepared_operation, task_settings
+from zcluster.bench.workload import KvWork, kv_settings, prepared_operation, run_async_tasks, task_settings
 from zcluster.text.formatting import plural
 
 GROWTH_MIN: Final = 1.05
@@ -67,12 +67,12 @@ def run_sweep(
         load: The load of each step, except for its number of callers.
     """
     settings = sweep_settings(client, load, work)
-    kind = "tasks" if work is None else "kv"
 
     def measure(callers: int) -> Result:
-        prepared = nullcontext(lambda: client.aio.submit(noop)) if work is None else prepared_operation(client, work)
-        with prepared as operation:
-            return run_load(kind, with_callers(load, callers), operation, settings, on_progress)
+        if work is None:
+            return run_async_tasks(client, with_callers(load, callers), settings, on_progress)
+        with prepared_operation(client, work) as operation:
+            return run_load("kv", with_callers(load, callers), operation, settings, on_progress)
 
     return run_steps(measure, callers_max)
 
@@ -146,8 +146,12 @@ def curves_to_json(curves: Sequence[Curve]) -> dict[str, Any]:
 STEP_TITLES: Final = f"{'callers':>7} {'operations/s':>13} {'p50 ms':>8} {'p99 ms':>8} {'max ms':>8} {'errors':>7}"
 
 
-def step_line(step: Result) -> str:
-    """Format a step as a row of the table whose header is STEP_TITLES."""
+def step_line(step: Result, label: str = "") -> str:
+    """Format a step as a row of the table whose header is STEP_TITLES. Its curve's label and its path follow."""
+    return "   ".join(filter(None, [_step_cells(step), label, path_of(step)]))
+
+
+def _step_cells(step: Result) -> str:
     if not step.operations:
         return f"{step.callers:7,} {'no result':>13} {'-':>8} {'-':>8} {'-':>8} {step.errors:7,}"
     latency = step.latency
@@ -195,4 +199,4 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
 def _figures(step: Result) -> str:
     callers = plural(step.callers, "caller")
     waits = f"p50 {ms_text(step.latency.p50)}, p99 {ms_text(step.latency.p99)} ms"
-    return f"{callers}: {step.throughput_per_s:,.0f}/s, {waits}"
+    return ", ".join(filter(None, [f"{callers}: {step.throughput_per_s:,.0f}/s", waits, path_of(step)]))

@@ -2,14 +2,14 @@ r"""Benchmark workloads: requests to the key-value store, or no-op tasks.
 
     KvWork --plan, value--> kv_operation --\
                                             +--> `loops`, over a client --> Result, with the settings that it depends on
-                            noop ----------/
+                placed_noop ---------------/
 """
 
 from __future__ import annotations
 
 import platform
 import random
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import cycle, islice
@@ -21,6 +21,7 @@ import zmq
 
 import zcluster
 from zcluster.bench.loops import ANSWER_S, Load, OnProgress, Operation, Result, run_blocking, run_load
+from zcluster.bench.placement import Placement, Placements, placed_noop
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
 from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
@@ -229,19 +230,40 @@ def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: On
 
 
 def noop() -> None:
-    """Do nothing. `run_tasks` submits this, and so measures only the overhead of a task."""
+    """Do nothing, so that only the overhead of a task is measured."""
+
+
+def run_async_tasks(
+    client: Any,
+    load: Load,
+    settings: dict[str, Any],
+    on_progress: OnProgress | None,
+    next_task: Callable[[], Callable[[], Placement]] = lambda: placed_noop,
+) -> Result:
+    """Submit tasks from coroutines, and count where they run. By default they are no-ops."""
+    placements = Placements(client)
+    submit = client.aio.submit
+    result = run_load("tasks", load, lambda: submit(next_task()), settings, on_progress, placements.count)
+    return placements.added_to(result)
+
+
+def _run_blocking_tasks(client: Any, load: Load, settings: dict[str, Any], on_progress: OnProgress | None) -> Result:
+    def round_trip() -> object:
+        return client.submit(placed_noop).result(ANSWER_S)
+
+    placements = Placements(client)
+    return placements.added_to(run_blocking("tasks", load, round_trip, settings, on_progress, placements.count))
 
 
 def run_tasks(cluster: Any, load: Load, on_progress: OnProgress | None = None) -> Result:
-    """Load the task router with no-ops. One caller: round trips of the blocking `submit(...).result()`."""
+    """Load the workers with no-ops. One caller: round trips of the blocking `submit(...).result()`."""
     load.check()
     client, ours = _connect(cluster)
     try:
         settings = task_settings(client, load)
         if load.callers == 1 and load.rate is None:
-            return run_blocking("tasks", load, lambda: client.submit(noop).result(ANSWER_S), settings, on_progress)
-        submit = client.aio.submit
-        return run_load("tasks", load, lambda: submit(noop), settings, on_progress)
+            return _run_blocking_tasks(client, load, settings, on_progress)
+        return run_async_tasks(client, load, settings, on_progress)
     finally:
         if ours:
             client.close()

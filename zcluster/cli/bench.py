@@ -204,7 +204,7 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
     multiple=True,
     callback=distinct_values,
     metavar="POLICY,…",
-    help="Compare these policies, such as random or module:function. A single one is compared with the built-in ones.",
+    help="Compare these policies: built-in ones, `all` of them, or module:function. A single one is compared with all.",
 )
 @click.option("-w", "--workers", type=int, metavar="N", help="When comparing policies: number of workers (default 4).")
 @pass_app
@@ -212,9 +212,11 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
 def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: int | None, **given: Any) -> None:
     """Measure the round trip of no-op tasks on the running cluster, or compare balancing policies.
 
-    Policies are compared if you pass --balance, or if the cluster has a policy of your own. Each policy then gets a
-    temporary cluster and the same sequence of sleeping tasks of mixed lengths. Ctrl-C shows the completed runs. The
-    exit code is 8 if a policy fails.
+    The result shows each worker's share of the tasks, and their path: through the router, or direct to a lent worker.
+
+    Policies are compared if you pass --balance, such as --balance all, or if the cluster has a policy of your own. Each
+    policy then gets a temporary cluster, the same sequence of sleeping tasks of mixed lengths, and no-op tasks one at a
+    time. Ctrl-C shows the completed runs. The exit code is 8 if a policy fails.
 
     With --json, each policy's figures are under `policies`. The top-level figures and --slo are the first policy's.
     """
@@ -230,7 +232,9 @@ def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: in
         ctx.exit(_compare_policies(app, given, (spec.settings.balance,), workers, home))
     if workers is not None:
         raise click.UsageError(f"--workers needs --balance; to change the cluster: {app.command} scale --workers N")
-    ctx.exit(_measure(app, given, None))
+    code = _measure(app, given, None)
+    app.show(f"To compare the balancing policies: {app.program} bench tasks --balance all")
+    ctx.exit(code)
 
 
 def _compare_policies(
@@ -252,7 +256,7 @@ def _compare_policies(
         workers = POLICY_WORKERS
     if not 2 <= workers <= WORKERS_MAX:
         raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")
-    policies = balancing.policies_to_compare(chosen)
+    policies = balancing.policies_to_compare(balancing.policy_names(chosen))
     trials: list[balancing.Trial] = []
     cut_short: BaseException | None = None
 
@@ -261,7 +265,7 @@ def _compare_policies(
         app.transient(f"   {policies[len(trials)]} {progress_line(progress)}")
 
     with chdir(directory):
-        for policy in chosen:
+        for policy in policies:
             check_balance({"balance": policy})
         loop = plural(load.callers, "caller")
         if load.rate is not None:
@@ -277,13 +281,14 @@ def _compare_policies(
             if not trials:
                 raise
             cut_short = error
-    app.show("\n".join(plain_table(*balancing.trials_table(trials))))
+    app.show(balancing.trials_text(trials))
     failed = [trial for trial in trials if trial.failure]
     missed = check_objectives(trials[0].result, objectives)
     encoded = balancing.trials_to_json(trials)
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
-    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials])
+    stalls = _stall_warnings([(f"{policy}, one at a time", trip) for policy, trip in balancing.round_trips(trials)])
+    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials], stalls)
     if not app.json:
         for trial in failed:
             app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
@@ -477,7 +482,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     for name, each in saved.items():
         for warning in each.stalls:
             app.warn(escape(f"{name}: {warning}"))
-    for line in comparison.difference_lines(comparison.differences(pairs)):
+    for line in [*comparison.difference_lines(comparison.differences(pairs)), *comparison.path_lines(pairs)]:
         app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
     worse = []

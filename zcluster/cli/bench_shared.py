@@ -86,6 +86,13 @@ def report_other_work(app: App, is_temporary: bool) -> dict[str, Any]:
     return {"other_cpu": other_cores, "machine_busy": warning is not None}
 
 
+def result_warnings(encoded: Mapping[str, Any]) -> list[str]:
+    """Return the warnings that `report_stalls` and `report_other_work` have printed for a result."""
+    from zcluster.bench.other_work import busy_warning
+
+    return list(filter(None, [*encoded["stalls"], busy_warning(encoded["other_cpu"])]))
+
+
 def report_stalls(app: App, warnings: Sequence[str]) -> dict[str, Any]:
     """Print the warnings about stalls. Return the fields for the result."""
     for warning in warnings:

@@ -17,6 +17,7 @@ from zcluster.cli.bench_shared import (
     reason,
     report_other_work,
     report_stalls,
+    result_warnings,
     why_nothing,
 )
 from zcluster.cli.main import verb
@@ -65,7 +66,7 @@ def _setting(*flags: str, kind: click.ParamType[Any] = click.STRING, metavar: st
 @_setting("-n", "--nodes", kind=click.INT, metavar="N,…", text="Number of nodes (default 3; 1 with --balance).")
 @_setting("--durability", metavar="MODE,…", text="fsync (default), interval:10ms, none.")
 @_setting("--transport", metavar="KIND,…", text="ipc (default), tcp.")
-@_setting("--balance", metavar="POLICY,…", text="With tasks: balancing policies. The tasks then have mixed lengths.")
+@_setting("--balance", metavar="POLICY,…", text="With tasks: balancing policies, or all. The tasks have mixed lengths.")
 @_setting(
     "-w", "--workers", kind=click.INT, metavar="N,…", text="With tasks: workers per node (default 1; 4 with --balance)."
 )
@@ -144,6 +145,7 @@ def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> P
         click.UsageError: The options do not fit together.
     """
     from zcluster.admin.directory import check_balance
+    from zcluster.bench.balancing import policy_names
     from zcluster.bench.variants import Plan, make_variants
     from zcluster.config import ENGINES
 
@@ -161,12 +163,13 @@ def _plan(app: App, given: dict[str, Any], load: Load, work: KvWork | None) -> P
     if work is not None:
         choices["workers"] = (0,)
     elif given["balance"]:
+        choices["balance"] = policy_names(given["balance"])
         choices.setdefault("nodes", (1,))
         choices.setdefault("workers", (POLICY_WORKERS,))
     else:
         choices.setdefault("workers", (1,))
     variants = make_variants(choices, work)
-    for policy in given["balance"]:
+    for policy in choices.get("balance", ()):
         check_balance({"balance": policy})
     return Plan(variants, load, work, bool(given["balance"]), given["callers_max"])
 
@@ -219,7 +222,7 @@ def _measure_temporary(app: App, plan: Plan, curves: list[Curve]) -> None:
             ]
             app.show(header(CALLERS, shared_settings(of_variants)))
             app.show(STEP_TITLES)
-        app.show(f"{step_line(step)}   {curve.label}".rstrip())
+        app.show(step_line(step, curve.label))
         app.transient("   next step …")
 
 
@@ -266,6 +269,9 @@ def _report(
         if given["svg"] is not None:
             settings = shared_settings([curve.steps[0].settings for curve in curves])
             conditions = f"{subject(settings)} · {settings['cores']} cores"
-            write_text(given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions))
+            warnings = [*result_warnings(encoded), *failures]
+            if cut_short is not None:
+                warnings.append(f"the sweep is incomplete: {reason(cut_short)['message']}")
+            write_text(given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings))
         app.show("\n".join(["", *to_text(curves), "", *summary_lines(curves)]))
     app.emit(encoded)

@@ -9,9 +9,11 @@ import msgspec
 import pytest
 
 from tests.unit.bench.fakes import SHORT, FakeClient
+from zcluster.bench.placement import placed_noop
 from zcluster.bench.workload import KvWork, run_kv, run_tasks
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput
+from zcluster.shipping.setup.module_reach import Reached
 
 
 def test_work_is_determined_by_seed() -> None:
@@ -62,3 +64,8 @@ def test_too_large_values_are_refused() -> None:
 
     with pytest.raises(InvalidInput, match="value_bytes_max of this cluster is 1024"):
         run_kv(Bounded(), SHORT, KvWork(value_size=1025))
+
+
+def test_noop_is_submitted_as_cheaply_as_an_empty_function() -> None:
+    reached = Reached([placed_noop], lambda module: None)
+    assert not reached.uses_libraries and not reached.uses_names

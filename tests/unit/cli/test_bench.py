@@ -472,3 +472,66 @@ def test_policies_are_compared(run: Run, monkeypatch: pytest.MonkeyPatch) -> Non
     interrupted = run(*command, "random", "--callers", "1")
     assert interrupted.exit_code == 130 and "least_loaded" in interrupted.stdout
     assert run("bench", "tasks", "--balance", "random", "-w", "1").exit_code == 2
+
+
+def test_all_policies_with_shares_and_round_trips(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def trial(settings: Settings, load: Load, on_progress: Any) -> Trial:
+        mixed = replace(step(16, 100), tasks_by_worker={"n1.w1": 75, "n1.w2": 25}, direct_tasks=0)
+        round_trip = replace(step(1, 100), direct_tasks=100 if settings.balance == "auto" else 0)
+        return Trial(settings.balance, mixed, None, round_trip)
+
+    monkeypatch.setattr("zcluster.bench.balancing.run_trial", trial)
+    lines = run("bench", "tasks", "--balance", "all").stdout.splitlines()
+    for policy in BALANCERS:
+        mixed, round_trip = (line for line in lines if line.startswith(f"{policy} "))
+        assert mixed.split()[-2:] == ["75%", "25%"]
+        assert round_trip.endswith("  direct to a lent worker" if policy == "auto" else "  through the router")
+    assert "path: through the router" in lines
+    found = json.loads(run("bench", "tasks", "--balance", "round-robin,round_robin", "--json").stdout)["policies"]
+    assert (next(iter(found)), len(found)) == ("round_robin", len(BALANCERS))
+    assert found["auto"]["round_trip"]["direct_tasks"] == 100
+
+
+def test_tasks_show_shares_path_and_a_hint(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = replace(step(1, 100), kind="tasks", tasks_by_worker={"n1.w1": 100, "n2.w1": 0}, direct_tasks=90)
+    monkeypatch.setattr("zcluster.bench.run_tasks", lambda *_: found)
+    path = "90% direct to a lent worker, 10% through the router"
+    assert run("bench", "tasks", "-o", "a.json").stdout.splitlines()[-3:] == [
+        f"path       {path}",
+        "workers    n1.w1 100% · n2.w1 0%",
+        "To compare the balancing policies: zcluster bench tasks --balance all",
+    ]
+    assert f"path of B: {path}" in run("bench", "compare", "a.json", "a.json").stdout
+
+
+def test_stall_is_reported_and_saved(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 100), stall_s=4.0))
+    done = run("bench", "kv", "--json", "-o", "a.json")
+    (warning,) = json.loads(done.stdout)["stalls"]
+    assert (done.exit_code, done.stderr) == (0, f"warning: {warning}\n")
+    assert f"warning: B: {warning}" in run("bench", "compare", "a.json", "a.json").stderr
+    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 0), stall_s=4.0))
+    paused = run("bench", "kv")
+    assert paused.exit_code == 8 and "4.0 s" in paused.stderr and "raise --duration" not in paused.stderr
+
+
+def test_stalls_of_rounds_and_kills_are_reported(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def rounds(plan: Plan, measured: dict[str, Measured], watcher: Any) -> None:
+        done = measured["raft"] = measured_as("raft", 1000, 2000.0, (4.0, 5.0))
+        done.results[1] = replace(done.results[1], stall_s=2.0)
+        done.outages.append(Outage(9000.0, step(1, 0), has_ended=False))
+
+    monkeypatch.setattr("zcluster.bench.engines.run_rounds", rounds)
+    stalls = json.loads(run("bench", "kv", "--engine", "raft", "--failover", "2", "--json").stdout)["stalls"]
+    assert [warning.partition(":")[0] for warning in stalls] == ["raft, round 2", "raft, round 2, kill 1"]
+
+
+def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkeypatch: pytest.MonkeyPatch) -> None:
+    run("bench", "sweep", "--svg", "clean.svg")
+    assert "Warning" not in Path("clean.svg").read_text()
+    monkeypatch.setattr("zcluster.bench.other_work.OtherWork.cores", lambda *_: 500.0)
+    sweep.steps = [CURVE[0], replace(CURVE[1], stall_s=1.5), step(4, 0)]
+    sweep.ends_with = KeyboardInterrupt()
+    assert "warning: 2 callers: a stall" in run("bench", "sweep", "--svg", "a.svg").stderr
+    for beginning in ("2 callers: a stall", "the machine was busy", "with 4 callers no", "the sweep is incomplete"):
+        assert f"Warning: {beginning}" in Path("a.svg").read_text()
