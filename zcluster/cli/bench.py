@@ -24,6 +24,7 @@ from zcluster.cli.bench_shared import (
     no_result,
     reason,
     report_other_work,
+    report_stalls,
     why_nothing,
 )
 from zcluster.cli.bench_sweep import sweep
@@ -189,7 +190,7 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
         engine = BOTH
     load, objectives = _understood(given)
     outcome = measure_engines(app, plan_engines(engine, given, load, work), objectives)
-    code = _conclude(app, given, outcome.encoded, outcome.missed, outcome.runs)
+    code = _conclude(app, given, outcome.encoded, outcome.missed, outcome.runs, outcome.outage_warnings)
     if outcome.cut_short is not None:
         raise outcome.cut_short  # what there is has been said: this adds the reason, and the exit code
     ctx.exit(code)
@@ -203,7 +204,7 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
     multiple=True,
     callback=distinct_values,
     metavar="POLICY,…",
-    help="Compare these policies, such as random or module:function. A single one is compared with the built-in ones.",
+    help="Compare these policies: built-in ones, `all` of them, or module:function. A single one is compared with all.",
 )
 @click.option("-w", "--workers", type=int, metavar="N", help="When comparing policies: number of workers (default 4).")
 @pass_app
@@ -211,9 +212,11 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
 def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: int | None, **given: Any) -> None:
     """Measure the round trip of no-op tasks on the running cluster, or compare balancing policies.
 
-    Policies are compared if you pass --balance, or if the cluster has a policy of your own. Each policy then gets a
-    temporary cluster and the same sequence of sleeping tasks of mixed lengths. Ctrl-C shows the completed runs. The
-    exit code is 8 if a policy fails.
+    The result shows each worker's share of the tasks, and their path: through the router, or direct to a lent worker.
+
+    Policies are compared if you pass --balance, such as --balance all, or if the cluster has a policy of your own. Each
+    policy then gets a temporary cluster, the same sequence of sleeping tasks of mixed lengths, and no-op tasks one at a
+    time. Ctrl-C shows the completed runs. The exit code is 8 if a policy fails.
 
     With --json, each policy's figures are under `policies`. The top-level figures and --slo are the first policy's.
     """
@@ -229,7 +232,9 @@ def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: in
         ctx.exit(_compare_policies(app, given, (spec.settings.balance,), workers, home))
     if workers is not None:
         raise click.UsageError(f"--workers needs --balance; to change the cluster: {app.command} scale --workers N")
-    ctx.exit(_measure(app, given, None))
+    code = _measure(app, given, None)
+    app.show(f"To compare the balancing policies: {app.program} bench tasks --balance all")
+    ctx.exit(code)
 
 
 def _compare_policies(
@@ -251,7 +256,7 @@ def _compare_policies(
         workers = POLICY_WORKERS
     if not 2 <= workers <= WORKERS_MAX:
         raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")
-    policies = balancing.policies_to_compare(chosen)
+    policies = balancing.policies_to_compare(balancing.policy_names(chosen))
     trials: list[balancing.Trial] = []
     cut_short: BaseException | None = None
 
@@ -260,7 +265,7 @@ def _compare_policies(
         app.transient(f"   {policies[len(trials)]} {progress_line(progress)}")
 
     with chdir(directory):
-        for policy in chosen:
+        for policy in policies:
             check_balance({"balance": policy})
         loop = plural(load.callers, "caller")
         if load.rate is not None:
@@ -276,13 +281,14 @@ def _compare_policies(
             if not trials:
                 raise
             cut_short = error
-    app.show("\n".join(plain_table(*balancing.trials_table(trials))))
+    app.show(balancing.trials_text(trials))
     failed = [trial for trial in trials if trial.failure]
     missed = check_objectives(trials[0].result, objectives)
     encoded = balancing.trials_to_json(trials)
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
-    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials])
+    stalls = _stall_warnings([(f"{policy}, one at a time", trip) for policy, trip in balancing.round_trips(trials)])
+    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials], stalls)
     if not app.json:
         for trial in failed:
             app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
@@ -379,19 +385,32 @@ def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
     return load, objectives
 
 
+def _stall_warnings(runs: Sequence[tuple[str, Result]]) -> list[str]:
+    from zcluster.bench.report import stall_warning
+
+    return [": ".join(filter(None, [name, warning])) for name, result in runs if (warning := stall_warning(result))]
+
+
 def _conclude(
-    app: App, given: dict[str, Any], encoded: dict[str, Any], missed: list[str], runs: Sequence[tuple[str, Result]]
+    app: App,
+    given: dict[str, Any],
+    encoded: dict[str, Any],
+    missed: list[str],
+    runs: Sequence[tuple[str, Result]],
+    other_stalls: Sequence[str] = (),
 ) -> int:
-    """Print and save a result's JSON, and report a busy machine, empty runs and missed objectives.
+    """Print and save a result's JSON, and report stalls, a busy machine, empty runs and missed objectives.
 
     The file of --output is not written if no run has completed a request.
 
     Args:
         runs: every run with its name, which is empty for the running cluster.
+        other_stalls: warnings about loads that are not among `runs`.
 
     Returns:
         The exit code.
     """
+    encoded |= report_stalls(app, [*_stall_warnings(runs), *other_stalls])
     encoded |= report_other_work(app, is_temporary=any(name for name, _ in runs))
     if given["slo"]:
         encoded["slo"] = {"objectives": [part.strip() for text in given["slo"] for part in text.split(",")]}
@@ -460,7 +479,10 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     busy = [name for name, each in saved.items() if each.machine_busy]
     for name in busy:
         app.warn(f"{name} was measured while the machine was busy with other work; measure it again")
-    for line in comparison.difference_lines(comparison.differences(pairs)):
+    for name, each in saved.items():
+        for warning in each.stalls:
+            app.warn(escape(f"{name}: {warning}"))
+    for line in [*comparison.difference_lines(comparison.differences(pairs)), *comparison.path_lines(pairs)]:
         app.show(escape(line))
     header, *rows = comparison.comparison_table(pairs)
     worse = []
@@ -537,20 +559,25 @@ class Teller:
     def killed(self, number: int, engine: str, kill: int, outage: Outage) -> None:
         """Print how long the service was interrupted after one kill of the leader."""
         title = f"{self._title(number, engine)}, kill {kill}"
-        self._app.step(title, f"{outage.ms:9,.1f} ms without service ({leader_word(engine)} killed)")
+        figures = f"{outage.ms:9,.1f} ms without service ({leader_word(engine)} killed)"
+        if outage.result.errors:
+            figures += f"  errors {outage.result.errors:,}"
+        self._app.step(title, figures)
 
 
 class Outcome(NamedTuple):
     """The result of `measure_engines`.
 
     `encoded` is the object for --json. `missed` has a sentence for each missed objective, and `runs` each round with
-    its name. `cut_short` is the exception that ended the benchmark early, if any.
+    its name. `cut_short` is the exception that ended the benchmark early, if any. `outage_warnings` has a sentence for
+    each kill whose recovery time leaves out a stall.
     """
 
     encoded: dict[str, Any]
     missed: list[str]
     runs: list[tuple[str, Result]]
     cut_short: BaseException | None
+    outage_warnings: Sequence[str] = ()
 
 
 def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outcome:
@@ -584,9 +611,14 @@ def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outc
         prefix = f"{name}: " if both else ""
         missed += [prefix + sentence for sentence in check_objectives(result, objectives)]
     runs = []
+    outage_warnings = []
     for name, each in measured.items():
         runs += [(f"{name}, round {number}", result) for number, result in enumerate(each.results, start=1)]
-    return Outcome(encoded, missed, runs, cut_short)
+        for number, outage in enumerate(each.outages):
+            if warning := outage.warning():
+                rounds_before, kills_before = divmod(number, wanted.kills)
+                outage_warnings.append(f"{name}, round {rounds_before + 1}, kill {kills_before + 1}: {warning}")
+    return Outcome(encoded, missed, runs, cut_short, outage_warnings)
 
 
 def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None:
