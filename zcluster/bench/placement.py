@@ -5,22 +5,17 @@ Each task returns both facts itself. The router's counters would include the war
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
-from types import FrameType
 from typing import Any, Final
 
 import msgspec
 
 from zcluster.bench.loops import Result
 from zcluster.tasks.worker import startup
-from zcluster.tasks.worker.runner import Borrower, Runner
 
 ROUTED: Final = "through the router"
 DIRECT: Final = "direct to a lent worker"
-_RUNS_LOANED_TASKS: Final = Borrower.run_next.__code__
-_RUNS_ALL_TASKS: Final = Runner.run.__code__
 
 Placement = tuple[str, bool]
 """A worker's name, and whether the task came direct. A named tuple would take longer to pickle."""
@@ -28,13 +23,7 @@ Placement = tuple[str, bool]
 
 def report_placement() -> Placement:
     """Return the placement of the running task."""
-    frame: FrameType | None = sys._getframe(1)
-    # Stop at the runner's loop. Its forty callers would take long enough to lower the measured throughput.
-    while frame is not None and (code := frame.f_code) is not _RUNS_ALL_TASKS:
-        if code is _RUNS_LOANED_TASKS:
-            return startup.worker_name, True
-        frame = frame.f_back
-    return startup.worker_name, False
+    return startup.worker_name, startup.is_lent
 
 
 def placed_noop(report: Callable[[], Placement] = report_placement) -> Placement:

@@ -102,7 +102,9 @@ class Borrower:
         if loaned.id.client != self._client:
             return True  # the sender's own loan has ended; it will register the task with the router
         task = Assignment(loaned.id, self._function, self._context, loaned.arguments, loaned.flags)
+        startup.is_lent = True
         result, buffers = run(task, None)
+        startup.is_lent = False
         if result.status & ANSWERED:
             self._last_answer = [result]
             self._record.count_loaned(1, result.status != ANSWERED | RETURNED, result.duration_ns)

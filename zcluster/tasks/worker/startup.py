@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 worker_name = ""  # for example "n1.w2"
 directory = ""  # of the worker's cluster
 program: tuple[int, int, str] | None = None  # the process whose tasks run here; see `description.read_process`
+is_lent = False  # the running task came straight from its client, under a loan
 actor_id = ""  # of the actor that this process is, if it is one
 set_up_by_executor = False
 _worker_number: int | None = None
