@@ -214,7 +214,7 @@ def test_the_cell_of_another_key_or_revision_is_not_used():
     shared.apply(put("a"), put(neighbour))
     assert not shared.has("a")
     shared.apply(put("a"))
-    shared.columns[0].write_cell(3 + cells.CELLS, "a", b"of a later round")
+    shared.columns[0].write_cells(["a"], [b"of a later round"], 2 + cells.CELLS)
     assert not shared.has("a")
 
 
@@ -242,7 +242,7 @@ def test_a_replayed_change_from_before_the_table_is_not_taken_for_news():
     shared = Table()
     shared.keep("a", b"written at revision 9")
     shared.columns[1].raise_keys(["a"], 4)
-    shared.columns[1].write_cell(5, "a", b"older")
+    shared.columns[1].write_cells(["a"], [b"older"], 4)
     assert not shared.has("a")
     assert shared.copies.needs_revision
     shared.copies.keep_revision([30, 9])

@@ -127,6 +127,26 @@ class History:
             self._begin_block()
             self._evict()
 
+    def settle_singly(self) -> None:
+        """Leave the state that a `settle` after each added change would. Each has its replaced value."""
+        counted = self._counted
+        changes, replaced = self.latest[2 * counted :], self.replaced[counted:]
+        size_bytes = 0
+        for key, stored, old in zip(changes[::2], changes[1::2], replaced, strict=True):
+            written_bytes = len(key) + len(stored)
+            size_bytes += len(key) + len(old) if old and len(old) > written_bytes else written_bytes
+        if len(self.replaced) < self._block_changes and self._sizes[-1] + size_bytes < BLOCK_BYTES:
+            self._counted += len(replaced)
+            self.last += len(replaced)
+            self._sizes[-1] += size_bytes
+            self._bytes += size_bytes
+            return
+        del self.latest[2 * counted :], self.replaced[counted:]  # a block ends among them
+        for number, old in enumerate(replaced):
+            self.latest += changes[2 * number : 2 * number + 2]
+            self.replaced.append(old)
+            self.settle()
+
     def _settle_in_halves(self, counted: int) -> None:
         """Spread the newest changes over several blocks: one small request can delete gigabytes."""
         middle = (counted + len(self.replaced)) // 2
@@ -171,12 +191,14 @@ class History:
                 break
         return blocks[::-1]
 
-    def keys_after(self, revision: int) -> list[str]:
-        """Return the key of each change after a revision that is not below `first`, oldest first."""
-        keys: list[str] = []
+    def after(self, revision: int) -> list[Any]:
+        """Return [key, stored, key, stored, ...] of the changes after a revision that is not below `first`."""
+        if (first := self._blocks[-1].first) <= revision:
+            return self.latest[2 * (revision - first) :]
+        changes: list[Any] = []
         for block in self.blocks(revision):
-            keys += block.changes[2 * max(revision - block.first, 0) :: 2]
-        return keys
+            changes += block.changes[2 * max(revision - block.first, 0) :]
+        return changes
 
     def recent(self, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
         """Yield (revision, key, new value or None) of all changes after a revision that is not below `first`."""

@@ -78,7 +78,7 @@ from zcluster.machines.snapshot import FirstService
 _NOT_IN_TRANSACTIONS: Final = frozenset(
     {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA, OP_LIMITS}
 )
-_decode_puts = msgspec.msgpack.Decoder(CheckedFrame[tuple[Literal[10], str, bytes]]).decode  # 10 is OP_PUT
+decode_puts = msgspec.msgpack.Decoder(CheckedFrame[tuple[Literal[10], str, bytes]]).decode  # 10 is OP_PUT
 
 
 class Puts(list[tuple[int, str, bytes]]):
@@ -210,13 +210,13 @@ class KvStore(FirstService):
     def decode_bulk(self, data: bytes) -> CheckedFrame[Any] | None:
         """Decode a frame that holds only puts."""
         try:
-            frame = _decode_puts(data)
+            frame = decode_puts(data)
         except (ValueError, RecursionError):  # raised at the first operation that is not a put
             return None
         return CheckedFrame(frame.session, frame.id, frame.floor, Puts(frame.ops))
 
-    def apply(self, ops: list[Any]) -> list[Any]:
-        """See Service.apply.
+    def apply(self, ops: list[Any], *, singly: bool = False) -> list[Any]:
+        """See Service.apply. With `singly`, the operations are puts, and count as if each had a call of its own.
 
         The loop handles the common cases without a function call: a well-formed put, and an increment of the key that
         the previous operation incremented.
@@ -275,7 +275,7 @@ class KvStore(FirstService):
         if counted:
             self.applied[OP_INCREMENT] += counted
         state.revision, usage.size_bytes = revision, size
-        state.changes.settle()
+        (state.changes.settle_singly if singly else state.changes.settle)()
         return results
 
     def _put_all(self, puts: Puts) -> list[Any]:
