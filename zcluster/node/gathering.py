@@ -11,6 +11,9 @@ proposes each few of them at once takes the processors away from the rest. So it
     time is left        the first frame waits no longer than `wait_max`
 
 A few callers fail the first test. Callers that sleep between calls, or have enough processors, fail the second.
+
+Small frames also wait while an entry is in flight, however many callers there are. They then share the next entry.
+
 Safety does not depend on any of this: a waiting frame is like one that is still on its way.
 """
 
@@ -28,6 +31,8 @@ FRAMES_PER_DUE_CALLER: Final = 4
 SLOW_SYNC: Final[Nanoseconds] = 3 * MS
 GATHERED_BYTES_MAX: Final = 64 << 10
 """Frames of this total size are worth an entry, however few they are."""
+SMALL_FRAME_BYTES: Final = 1 << 10
+"""A larger frame comes from a client that batches its calls. Its entries gain more from being in flight together."""
 
 
 class GatheringLimits(NamedTuple):
@@ -38,12 +43,14 @@ class GatheringLimits(NamedTuple):
         pause: The time between two decisions. A long one overflows a queue of ten datagrams, Linux's default.
         wait_max: The longest delay of a frame.
         due_for: A caller is expected back for this long after its answer.
+        follow_for: Small frames wait this long at most for an entry in flight, so a slow network gets several at once.
     """
 
     callers_min: int = 4
     pause: Nanoseconds = MS // 2
     wait_max: Nanoseconds = 5 * MS
     due_for: Nanoseconds = 30 * MS
+    follow_for: Nanoseconds = 10 * MS
 
 
 def no_run_queue() -> int:
@@ -59,10 +66,14 @@ class Gathering:
     Attributes:
         last_sync: The duration of the log's latest sync. The loop keeps this up to date.
         pause_ends: When to call `holds` again, or NEVER if no frames are held. The loop may ignore input until then.
+        follows_until: When to call `follows_entry` again, or NEVER if no frames wait for an entry in flight.
+        proposed_at: The time of the latest entry. The replica keeps this up to date.
     """
 
     def __init__(self, run_queue: Callable[[], int] = no_run_queue, limits: GatheringLimits | None = None) -> None:
         self.pause_ends: Nanoseconds = NEVER
+        self.follows_until: Nanoseconds = NEVER
+        self.proposed_at: Nanoseconds = 0
         self.last_sync: Nanoseconds = 0
         self._run_queue = run_queue
         self._limits = limits or GatheringLimits()
@@ -80,6 +91,13 @@ class Gathering:
         """Record a client's request of any kind."""
         self._due_until.pop(client, None)
 
+    def follows_entry(self, is_in_flight: bool, frames: int, size_bytes: int, now: Nanoseconds) -> bool:
+        """Return whether the waiting frames must wait for the commit of an entry in flight."""
+        until = self.proposed_at + self._limits.follow_for
+        follows = is_in_flight and now < until and size_bytes < min(frames * SMALL_FRAME_BYTES, GATHERED_BYTES_MAX)
+        self.follows_until = until if follows else NEVER
+        return follows
+
     def holds(self, frames: int, size_bytes: int, now: Nanoseconds) -> bool:
         """Return whether the waiting frames must wait on. After False, they are not held again until `reset`."""
         if now < self.pause_ends < NEVER:
@@ -96,7 +114,7 @@ class Gathering:
 
     def reset(self) -> None:
         """Record that no frame waits any more."""
-        self.pause_ends = self._wait_ends = NEVER
+        self.pause_ends = self.follows_until = self._wait_ends = NEVER
         self._pauses = 0
 
     def _pause_pays(self, frames: int, now: Nanoseconds) -> bool:

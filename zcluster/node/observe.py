@@ -150,15 +150,19 @@ class EventRecorder:
                 self._served_at(max(core.quorum_time, self._served or 0))
         if self._replica.applied.configuration is not self._configuration:
             self._record_members()
+        self.observe_syncs(now, completion)
+        if self._repairing and not core.status().repair:
+            self._repairing = False
+            self.record("repaired")
+
+    def observe_syncs(self, now: Nanoseconds, completion: Completion) -> None:
+        """Count the log's new syncs, and record a slow one. Quick turns call only this."""
         if completion.syncs != self._syncs:
             self._sync_times.add(completion.last_sync_ns, completion.syncs - self._syncs)
             self._syncs = completion.syncs
             if completion.last_sync_ns >= SLOW_SYNC and now >= self._slow_at:
                 self._slow_at = now + SLOW_SYNC_PAUSE
                 self.record("slow_sync", ms=completion.last_sync_ns // MS)
-        if self._repairing and not core.status().repair:
-            self._repairing = False
-            self.record("repaired")
 
     def _serves(self, now: Nanoseconds, since: Nanoseconds | None, **facts: Any) -> None:
         """Record that this leader serves, after an outage that began at `since`, if that is known."""

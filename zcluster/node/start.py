@@ -35,7 +35,7 @@ from zcluster.machines.api import Machine
 from zcluster.node.features import duties_for, machine_for
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.kv.quota import QuotaOf, no_quota
-from zcluster.node.replica import NameOf, Replica, unnamed
+from zcluster.node.replica import QUICK_FOR, NameOf, Replica, unnamed
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.disk import Disk
@@ -265,6 +265,7 @@ def new_replica(
         apply_bytes=settings.batch_bytes_max,
         knows=knows,
         duties=duties_for(machine, spec.settings, default_quota),
+        quick_for=QUICK_FOR,
     )
 
 

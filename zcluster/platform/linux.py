@@ -276,6 +276,10 @@ def datagram_socket() -> socket:
     return socket(AF_UNIX, SOCK_DGRAM | _SOCK_NONBLOCK)
 
 
+def packet_socket() -> socket:
+    return socket(AF_UNIX, common.SOCK_SEQPACKET | _SOCK_NONBLOCK)
+
+
 def grow_pipe(pipe: int, size_bytes: int) -> None:
     with suppress(OSError):  # the user's quota of pipe memory is used up
         fcntl.fcntl(pipe, _F_SETPIPE_SZ, size_bytes)

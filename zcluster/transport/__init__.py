@@ -3,7 +3,8 @@
     sockets     ZeroMQ sockets with safe options, and non-blocking calls for whole messages
     links       a replica's links to its peers, and its socket for clients
     faults      network faults that a replica injects into its own links on request
-    datagrams   the short cut for small messages from and to clients
+    lanes       the short cut for the reads and writes of blocking callers
+    datagrams   the short cut for other small messages from and to clients
     liveness    proof that another process has exited
     marks       the same across PID namespaces
     limits      staying within the system's limits on open files and threads

@@ -99,7 +99,7 @@ class Admission:
         spare = _spare()
         self._count_at = clients + max(1, spare // 4)
         if spare <= 0 and (self._waiting is None or not self._waiting.is_alive()):
-            text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {_soft_limit()}"
+            text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}"
             with suppress(OSError, RuntimeError):  # then the next client tries
                 self._note.write_text(text)
                 share(self._note)
@@ -136,7 +136,8 @@ def _note(directory: Path, process: str) -> Path:
     return directory / "run" / f"{process}.full"
 
 
-def _soft_limit() -> int:
+def open_files_max() -> int:
+    """Return this process's soft limit of open files."""
     import resource
 
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -145,7 +146,7 @@ def _soft_limit() -> int:
 
 def _spare() -> int:
     """Descriptors that this server can give to clients; 0 or less: none."""
-    limit = _soft_limit()
+    limit = open_files_max()
     try:
         taken = len(os.listdir(platform.DESCRIPTORS))
     except OSError:
@@ -195,7 +196,7 @@ def _open_files() -> str:
         has = f"has {len(os.listdir(platform.DESCRIPTORS)):,} open files"
     except OSError:
         has = "has no descriptor left"
-    return f"this program {has}, and its limit is {_soft_limit():,}"
+    return f"this program {has}, and its limit is {open_files_max():,}"
 
 
 def _how_to_raise() -> str:
@@ -213,7 +214,7 @@ def check_closable(descriptors: Iterable[int]) -> None:
     Raises:
         LimitReached: A descriptor is at or above the soft limit of open files.
     """
-    highest, limit = max(descriptors, default=0), _soft_limit()
+    highest, limit = max(descriptors, default=0), open_files_max()
     if highest >= limit:
         raise LimitReached(
             f"descriptor {highest:,} is open and inheritable, but above this program's limit of {limit:,} open files: "

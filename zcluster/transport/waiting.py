@@ -12,6 +12,8 @@ from zcluster.platform.clock import monotonic_ns
 SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000
 CREDIT_MAX: Final = 8
+EVENTS_MAX: Final = 256
+"""Events in one poll. Room for them is allocated on each call."""
 
 
 class AdaptiveSpin:
@@ -31,18 +33,18 @@ class AdaptiveSpin:
     def poll(self, poller: Poller, wait_ns: Nanoseconds, began: Nanoseconds) -> list[tuple[int, int]]:
         """Like `poller.poll`, for at most `wait_ns` from `began`, which is now."""
         if self._alone:
-            return poller.poll(wait_ns / 1e9)
+            return poller.poll(wait_ns / 1e9, EVENTS_MAX)
         poll, now_ns = poller.poll, monotonic_ns
         if self._credit > 0:
             rest, until = os.sched_yield, began + min(wait_ns, SPIN_NS)
             while now_ns() < until:
-                ready = poll(0)
+                ready = poll(0, EVENTS_MAX)
                 if ready:
                     self._credit = min(CREDIT_MAX, self._credit + 1)
                     return ready
                 rest()
             self._credit -= 2
-        ready = poll(wait_ns / 1e9)
+        ready = poll(wait_ns / 1e9, EVENTS_MAX)
         if now_ns() - began < SOON_NS:
             self._credit = min(CREDIT_MAX, self._credit + 1)
         return ready

@@ -131,8 +131,11 @@ def test_frames_behind_a_slow_disk_leave_no_deadline_in_the_past() -> None:
     replica.client_message(B, wire.WRITE, 1, b"behind", LIMITS.pause)
     effects(replica, LIMITS.pause)
     effects(replica, 2 * LIMITS.pause)
+    now = 2 * LIMITS.pause
+    while (due := replica.next_deadline()) < NEVER:
+        assert now < due <= LIMITS.pause + LIMITS.follow_for + LIMITS.wait_max
+        effects(replica, now := due)
     assert len(core.told) == 1
-    assert replica.next_deadline() == NEVER
 
 
 def test_input_does_not_end_a_pause_of_the_loop() -> None:

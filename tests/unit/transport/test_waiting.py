@@ -30,7 +30,7 @@ class Epoll:
         self._now += 1
         return self._now
 
-    def poll(self, timeout_s: float) -> list[tuple[int, int]]:
+    def poll(self, timeout_s: float, events_max: int) -> list[tuple[int, int]]:
         self.asked.append(timeout_s)
         if timeout_s:
             self._now += self.sleep_ns

@@ -202,6 +202,15 @@ def datagram_socket() -> socket:
     return created
 
 
+def packet_socket() -> socket:
+    """Return a Unix socket for a connection that keeps the boundaries of messages. It does not block.
+
+    Raises:
+        OSError: The socket cannot be created. In portable mode it never can.
+    """
+    raise OSError("portable mode has no connections that keep the boundaries of messages")
+
+
 def grow_pipe(pipe: int, size_bytes: int) -> None:
     """Let a pipe hold this much, if the system allows it. In portable mode this does nothing."""
 
