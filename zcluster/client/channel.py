@@ -273,6 +273,10 @@ class SocketSet:
         if self._keys.pop(descriptor, None) is not None:
             self._poller.unregister(descriptor)
 
+    def endpoint(self, key: int) -> str:
+        """Return the address that a key was last connected to, or "" if there is none."""
+        return self._endpoints.get(key, "")
+
     def get(self, key: int) -> zmq.Socket[bytes] | DatagramReceiver | None:
         """Return a key's socket, so that a caller can detect its replacement."""
         return self._sockets.get(key) or self._receivers.get(key)
@@ -577,6 +581,10 @@ class Channel:
         with self.lock:
             self._sockets.connect(key, endpoint)
             self._ring()
+
+    def endpoint(self, key: int) -> str:
+        """See `SocketSet.endpoint`."""
+        return self._sockets.endpoint(key)
 
     def use(self, security: Security | None) -> None:
         """Set the security keys for future connections. Needs the lock."""

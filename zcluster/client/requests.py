@@ -28,6 +28,8 @@ from zcluster.errors import Busy, Error, InvalidInput, WrongType
 
 Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]
+ReadGroup = tuple[int, int]
+"""The wire form of a consistency; see `consistency_code`."""
 
 OP_BYTES: Final = 16
 """The approximate size of an encoded operation without its key and values."""
@@ -290,6 +292,11 @@ class Attempts:
 
     def __len__(self) -> int:
         return len(self._requests)
+
+    @property
+    def latest(self) -> int:
+        """The number of the latest attempt."""
+        return self._number
 
     def begin(self, request: InFlightRequest, replica: ReplicaId) -> int:
         """Register an attempt to `replica`, and return its number."""

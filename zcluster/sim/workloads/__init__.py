@@ -1,6 +1,7 @@
 """The simulated clients, and the operations that they send to a simulated cluster.
 
     clients        the sessions, and their reads and writes of the store
+    lanes          first attempts that bypass a session
     cached_reads   reads that a client's own copies may answer
     streams        writers and readers of streams
     tenants        clients that hold leases and watches

@@ -21,6 +21,7 @@ from zcluster.client.kv.operations import take_page
 from zcluster.client.requests import AtReplica
 from zcluster.client.session import ClientSession
 from zcluster.sim.checkers.promises import COUNTER, PASSING, Call, Op, Promises
+from zcluster.sim.workloads.lanes import SimulatedLanes
 from zcluster.sim.world import World
 from zcluster.sim.world.cluster import Cluster, client_endpoint
 from zcluster.sim.world.network import Network
@@ -95,6 +96,7 @@ class SimulatedClient:
             lambda: draw.getrandbits(62) + 1,
             frames_in_flight=draw.randint(1, 4),
         )
+        self._lanes = SimulatedLanes(world, self.session, f"lanes {number}", self._send_on_lane, self.pump)
 
     def begin(self) -> None:
         """Connect to all nodes, and schedule the first call of each caller."""
@@ -142,6 +144,9 @@ class SimulatedClient:
             call = self._judge.called(caller_id, ask.ops[0], level, bound_ms)
         self.busy += 1
         pending = _PendingCall(call, caller, then, once)
+        group = (level, 0 if ask.program else bound_ms) if ask.only_reads else None
+        if self._lanes.maybe_send(list(ask.ops), group, pending, deadline, is_pipeline=bool(ask.program)):
+            return call
         if ask.program and ask.only_reads:
             self.session.read_all(list(ask.ops), pending, deadline, level)
         elif ask.program:
@@ -213,6 +218,8 @@ class SimulatedClient:
     def replied(self, replica: ReplicaId, head: bytes, body: bytes) -> None:
         """Pass a reply that the network has delivered to the session."""
         kind, request = wire.HEAD.unpack(head)
+        if self._lanes.maybe_take_reply(kind, request, body):
+            return
         self.session.received(replica, kind, request, body, self._world.now)
         self.pump()
 
@@ -274,6 +281,14 @@ class SimulatedClient:
         kind, request = wire.HEAD.unpack(head)
         message = (self.identity, kind, request, body)
         self._network.send(self.endpoint, replica, self._cluster.loop.client_arrived, replica, message)
+
+    def _send_on_lane(self, replica: ReplicaId, kind: int, request: int, body: bytes) -> bool:
+        """Put a message on the network, unless its node is down."""
+        node = self._cluster.nodes.get(replica)
+        if node is None or node.life is None:
+            return False
+        self._send(replica, wire.pack_head(kind, request), body)
+        return True
 
     def _wake(self, due: Nanoseconds) -> None:
         """Handle the session's timer, unless an earlier timer has replaced this one."""
