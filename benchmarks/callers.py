@@ -13,7 +13,7 @@ from zcluster.bench.processes import Call
 from zcluster.bench.workload import KvWork
 
 
-def random_puts(put: Callable[[str, bytes], object], number: int) -> Call:
+def random_calls(put: Callable[[str, bytes], object], get: Callable[[str], object], is_get: bool, number: int) -> Call:
     """Return the call of process `number`. Make it once, because some clients connect only then."""
     work = KvWork(seed=number)
     plan, value = work.plan(), work.value()
@@ -22,26 +22,31 @@ def random_puts(put: Callable[[str, bytes], object], number: int) -> Call:
         key, _ = next(plan)
         put(key, value)
 
-    put_next()
-    return put_next
+    def get_next() -> None:
+        key, _ = next(plan)
+        get(key)
+
+    call = get_next if is_get else put_next
+    call()
+    return call
 
 
 @contextmanager
-def own_puts(directory: Path, number: int) -> Iterator[Call]:
+def own_calls(directory: Path, is_get: bool, number: int) -> Iterator[Call]:
     with zcluster.connect(directory) as client:
-        yield random_puts(client.kv.put, number)
+        yield random_calls(client.kv.put, client.kv.get, is_get, number)
 
 
 @contextmanager
-def redis_puts(socket: Path, number: int) -> Iterator[Call]:
+def redis_calls(socket: Path, is_get: bool, number: int) -> Iterator[Call]:
     with redis.connect(socket) as client:
-        yield random_puts(client.set, number)
+        yield random_calls(client.set, client.get, is_get, number)
 
 
 @contextmanager
-def etcd_puts(url: str, number: int) -> Iterator[Call]:
+def etcd_calls(url: str, is_get: bool, number: int) -> Iterator[Call]:
     import pyetcd
 
     address = urlsplit(url)
     with pyetcd.client(address.hostname, address.port) as client:
-        yield random_puts(client.put, number)
+        yield random_calls(client.put, client.get, is_get, number)

@@ -73,7 +73,12 @@ TABLES = {
     "processes": Table(
         ["store.processes"],
         NODES | {ETCD: "etcd", REDIS: "Redis"},
-        [*store.PROCESS_PUTS.values(), *store.PROCESS_PUT_TIME.values(), *store.PROCESS_PUT_P99.values()],
+        [
+            *store.PROCESS_PUTS.values(),
+            store.PROCESS_GETS,
+            *store.PROCESS_PUT_TIME.values(),
+            *store.PROCESS_PUT_P99.values(),
+        ],
     ),
     "store": Table(
         ["store.one", "store.many", "store.callers", "store.gets", "store.values"],

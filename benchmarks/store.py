@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from benchmarks import loads
-from benchmarks.callers import etcd_puts, own_puts, redis_puts
+from benchmarks.callers import etcd_calls, own_calls, redis_calls
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES, own_cluster
 from benchmarks.peers import etcd, redis
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, REDIS, Experiment, Figures, beside, measure_one
@@ -30,7 +30,7 @@ from zcluster.bench.workload import KvWork
 
 WORK = KvWork(value_size=256, key_space=10_000)
 CALLERS = (1, 64, 256, 1_000)
-PROCESSES = (4, 16, 64)
+PROCESSES = (1, 4, 16, 64)
 REDIS_PUTS_PER_S = 40_000
 """Its generator takes a number of operations, not a time."""
 LARGE_BYTES, LARGE_KEYS = 64 << 10, 3_815  # 250 MB
@@ -42,9 +42,11 @@ def _titles(form: str) -> dict[int, str]:
 
 PUTS, GETS = _titles("puts per second, {}"), _titles("gets per second, {}")
 PUT_TIME, GET_TIME = _titles("time of a put, {}, µs"), _titles("time of a get, {}, µs")
-PROCESS_PUTS = {count: f"puts per second, {count} processes" for count in PROCESSES}
-PROCESS_PUT_TIME = {count: f"time of a put, {count} processes, µs" for count in PROCESSES}
-PROCESS_PUT_P99 = {count: f"p99 of puts, {count} processes, µs" for count in PROCESSES}
+_PROCESS_COUNTS = {count: "1 process" if count == 1 else f"{count} processes" for count in PROCESSES}
+PROCESS_PUTS = {count: f"puts per second, {text}" for count, text in _PROCESS_COUNTS.items()}
+PROCESS_PUT_TIME = {count: f"time of a put, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
+PROCESS_PUT_P99 = {count: f"p99 of puts, {text}, µs" for count, text in _PROCESS_COUNTS.items()}
+PROCESS_GETS = "uncached gets per second, 1 process"
 MEDIUM_PUTS = "puts of 4 KiB per second, 64 callers"
 LARGE_PUTS = "puts of 64 KiB per second, 64 callers"
 LARGE_MEMORY = "peak memory of a replica under those puts, with up to 250 MB of state, MB"
@@ -111,27 +113,28 @@ def measure(system: str, all_callers: tuple[int, ...], seconds: float, is_get: b
 
 
 @contextmanager
-def python_caller(system: str) -> Iterator[Caller]:
-    """Start a system, and provide the caller of its Python client."""
+def python_caller(system: str) -> Iterator[Callable[[bool], Caller]]:
+    """Start a system, and provide the caller of its Python client: for gets if given True, or else for puts."""
     if system == ETCD:
         with etcd.EtcdCluster() as members:
-            yield Caller(partial(etcd_puts, members.leader().client_url), ["pyetcd"])
+            yield lambda is_get: Caller(partial(etcd_calls, members.leader().client_url, is_get), ["pyetcd"])
     elif system == REDIS:
         with redis.RedisServer() as server:
-            yield Caller(partial(redis_puts, server.socket), ["redis"])
+            yield lambda is_get: Caller(partial(redis_calls, server.socket, is_get), ["redis"])
     else:
         with own_cluster(system) as (cluster, _):
-            yield Caller(partial(own_puts, cluster.directory), CLIENT_MODULES)
+            yield lambda is_get: Caller(partial(own_calls, cluster.directory, is_get), CLIENT_MODULES)
 
 
 def processes(system: str, scale: float) -> Figures:
     figures: Figures = {}
     with python_caller(system) as caller:
         for count in PROCESSES:
-            result = loads.many_processes(caller, count, 2 * scale)
+            result = loads.many_processes(caller(False), count, 2 * scale)
             figures[PROCESS_PUTS[count]] = result.throughput_per_s
             figures[PROCESS_PUT_TIME[count]] = result.latency.p50
             figures[PROCESS_PUT_P99[count]] = result.latency.p99
+        figures[PROCESS_GETS] = loads.many_processes(caller(True), 1, scale).throughput_per_s
     return figures
 
 
@@ -154,7 +157,15 @@ EXPERIMENTS = {
         processes,
         (OWN, ETCD, ONE_NODE, REDIS),
         rounds=5,
-        targets=[beside(title, ETCD, 1, main=True) for title in PROCESS_PUTS.values()],
+        targets=[
+            *(beside(PROCESS_PUTS[count], ETCD, 1, main=True) for count in (4, 16, 64)),
+            beside(PROCESS_PUTS[1], REDIS, 0.75, ONE_NODE, main=True),
+            beside(PROCESS_PUTS[16], REDIS, 1.1, ONE_NODE, main=True),
+            beside(PROCESS_PUTS[64], REDIS, 1.7, ONE_NODE, main=True),
+            beside(PROCESS_GETS, REDIS, 1.5, ONE_NODE, main=True),
+            beside(PROCESS_PUTS[16], REDIS, 0.48, main=True),
+            beside(PROCESS_PUTS[64], REDIS, 0.9, main=True),
+        ],
     ),
     "one": Experiment(
         lambda system, scale: measure(system, (1,), scale),
