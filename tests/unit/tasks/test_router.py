@@ -16,6 +16,7 @@ from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.dispatcher import CANCELLED_BY_OPERATOR
 from zcluster.tasks.router.queries import Reporter
+from zcluster.tasks.running import LoanTotals
 
 
 def answer(bench: Bench, query: Query, peers: Any = None) -> dict[str, Any]:
@@ -164,3 +165,17 @@ def test_queries_reach_routers_of_this_protocol_and_of_the_last(
     kind, body = requests[-1]
     assert queries.decode(kind, body) == asked
     assert kind == queries.QUERY if status else (kind, body) == (wire.STATUS, bytes.fromhex(released_body))
+
+
+def test_loaned_tasks_add_to_the_rate_of_their_own_second() -> None:
+    bench = Bench()
+    bench.worker(1)
+    bench.d.loans.count(1, LoanTotals(0, 0, 0))
+    backend: Any = SimpleNamespace(
+        peers={1: SimpleNamespace(pid=7)}, count_loaned=lambda peer: bench.d.loans.count(1, LoanTotals(5000, 0, 0))
+    )
+    no_actors: Any = None
+    reporter = Reporter(bench.d, backend, no_actors, bench.now)
+    reporter.measure_rate(bench.now + 1_000_000_000)  # the router's tick
+    status = reporter.status(0, bench.now + 2_000_000_000)
+    assert (status["done_total"], status["tasks_per_s"]) == (5000, 0)

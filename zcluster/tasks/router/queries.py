@@ -43,7 +43,12 @@ class Reporter:
         self._rate_at = now
 
     def measure_rate(self, now: Nanoseconds) -> None:
-        """Update the number of tasks finished per second."""
+        """Update the number of tasks finished per second.
+
+        Loaned tasks are counted first, or they would add to the rate of a later interval.
+        """
+        for peer in self._backend.peers.values():
+            self._backend.count_loaned(peer)
         span_ns = now - self._rate_at
         if span_ns >= self.RATE_NS:
             self._rate = (self._dispatcher.done_total - self._rate_done) * 1e9 / span_ns
@@ -52,8 +57,6 @@ class Reporter:
     def status(self, dropped_garbage: int, now: Nanoseconds) -> Answer:
         """Return the fields that every answer has."""
         peers = self._backend.peers
-        for peer in peers.values():
-            self._backend.count_loaned(peer)
         self.measure_rate(now)
         workers = [
             {
