@@ -31,6 +31,7 @@ ALL: Final = "all"
 SEED: Final = 1
 START_S: Final = 120.0
 MIX_TEXT: Final = "80% 0.2 ms, 15% 5 ms, 5% 50 ms"
+UNEVEN_SHARES: Final = "shares count tasks: a worker that draws long tasks takes fewer, even with round_robin"
 ROUNDS: Final = 100
 """The sequence repeats after this many shuffled rounds of MIX."""
 ROUND_TRIP_S: Final = 1.0
@@ -148,7 +149,7 @@ def _path_lines(trials: Sequence[Trial]) -> list[str]:
 
 def trials_text(trials: Sequence[Trial]) -> str:
     """Format a comparison: a table for the mixed tasks, and one for the round trips."""
-    lines = [*plain_table(*trials_table(trials)), *_path_lines(trials)]
+    lines = [*plain_table(*trials_table(trials)), UNEVEN_SHARES, *_path_lines(trials)]
     figures = ("p50", "p99", "max")
     rows = [
         [policy, *(figure_text(run_of(trip), name) for name in figures), f"{trip.errors:,}", path_of(trip)]

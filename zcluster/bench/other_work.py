@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from zcluster.platform import allowed_processors
+from zcluster.text.formatting import plural
 
 SECONDS_MIN: Final = 1.0
 """Processor times are rounded to 10 ms, which is too coarse for a shorter measurement."""
@@ -74,7 +75,8 @@ def busy_warning(other_cores: float | None) -> str | None:
     """Return a warning if other programs have used enough cores to change a measurement."""
     if other_cores is None or other_cores < BUSY_SHARE * allowed_processors():
         return None
+    cores = plural(allowed_processors(), "core")
     return (
-        f"the machine was busy: other programs used {other_cores:.1f} cores during the measurement, which had "
-        f"{allowed_processors()}. The figures may be worse than on an idle machine; stop that work and measure again"
+        f"the machine was busy: other programs used {other_cores:.1f} of the {cores} during the measurement. "
+        "The figures may be worse than on an idle machine; stop that work and measure again"
     )

@@ -39,6 +39,8 @@ ROOM_BELOW: Final = 0.8
 TICK_GAP: Final = 8
 MARKER_RADIUS: Final = 5
 KNEE_RADIUS: Final = 9
+KNEE_MARKER: Final = "m-8-8l16 16m0-16l-16 16"
+"""A cross through a point, within KNEE_RADIUS. No curve has this shape as its marker."""
 TOGETHER: Final = 20
 FONTS: Final = {"": Font(12), "title": Font(15, True), "name": Font(12, True), "warning": Font(12), "callers": Font(11)}
 """By the class of the text, as STYLE sets them."""
@@ -71,7 +73,7 @@ STYLE: Final = f"""
   polyline {{ fill: none; stroke: currentColor; stroke-width: 2; stroke-linejoin: round }}
   polyline.p99 {{ stroke-width: 1.2; stroke-dasharray: 5 4 }}
   path {{ fill: currentColor; stroke: currentColor }} path.p99 {{ fill: transparent }}
-  .knee {{ fill: none; stroke: currentColor; stroke-width: 1.5 }}
+  .knee {{ fill: none; stroke: currentColor; stroke-width: 2 }}
   text.name {{ fill: currentColor; font-weight: 600 }} text.callers {{ fill: currentColor; font-size: 11px }}
   text.warning {{ fill: #7d4e00 }} rect.warning {{ fill: #fff8c5; stroke: #d4a72c }}
   {_colour_rules(LIGHT_COLOURS)}
@@ -173,7 +175,9 @@ def to_svg(curves: Sequence[Curve], title: str, conditions: str, warnings: Seque
     labels = _caller_labels(curves, x, y)
     for number, curve in enumerate(curves):
         parts += [f'<g class="curve{number}">', *legends[number], *_lines(curve, number, x, y), *labels[number], "</g>"]
-    key = "solid: p50 · dashed: p99 · ring: the knee · numbers: callers"
+    key = "solid: p50 · dashed: p99 · numbers: callers"
+    if any(find_knee(curve.steps) is not None for curve in curves):
+        key += " · cross: the knee"
     parts.append(_text((LEFT + RIGHT) / 2, height - 10, key, anchor="middle"))
     return "\n".join([*parts, "</svg>"]) + "\n"
 
@@ -279,7 +283,7 @@ def _lines(curve: Curve, number: int, x: Scale, y: Scale) -> list[str]:
     knee = find_knee(curve.steps)
     if knee is not None:
         place = _place(knee, "p50", x, y)
-        parts.append(f'<circle class="knee" cx="{place.x:.1f}" cy="{place.y:.1f}" r="{KNEE_RADIUS}"/>')
+        parts.append(f'<path class="knee" d="M{place.x:.1f} {place.y:.1f}{KNEE_MARKER}"/>')
     return parts
 
 

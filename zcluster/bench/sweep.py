@@ -190,7 +190,8 @@ def _knee_lines(steps: Sequence[Result]) -> list[str]:
     if not peak.operations:
         return ["no result"]
     if knee is None:
-        return ["no knee: throughput was still rising when the sweep ended", f"last  {_figures(peak)}"]
+        advice = "no knee: throughput was still rising; to find its limit, raise --callers-max"
+        return [advice, f"last  {_figures(peak)}"]
     if knee is peak:
         return [f"knee  {_figures(knee)}"]
     return [f"knee  {_figures(knee)}", f"peak  {_figures(peak)}"]

@@ -288,7 +288,8 @@ def _compare_policies(
     if cut_short is not None:
         encoded["error"] = reason(cut_short)
     stalls = _stall_warnings([(f"{policy}, one at a time", trip) for policy, trip in balancing.round_trips(trials)])
-    code = _conclude(app, given, encoded, missed, [(trial.policy, trial.result) for trial in trials], stalls)
+    runs = [(trial.policy, trial.result) for trial in trials]
+    code = _conclude(app, given, encoded, missed, runs, stalls, judged=runs[:1])
     if not app.json:
         for trial in failed:
             app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
@@ -391,6 +392,18 @@ def _stall_warnings(runs: Sequence[tuple[str, Result]]) -> list[str]:
     return [": ".join(filter(None, [name, warning])) for name, result in runs if (warning := stall_warning(result))]
 
 
+def _warn_of_hidden_stall(app: App, given: dict[str, Any], judged: Sequence[tuple[str, Result]]) -> None:
+    """Warn if objectives on percentiles were met by a closed loop that has stalled."""
+    load, objectives = _understood(given)
+    percentiles = [objective.text for objective in objectives if objective.percentile != "max"]
+    if not percentiles or load.rate is not None or not _stall_warnings(judged):
+        return
+    app.warn(
+        f"{escape(', '.join(percentiles))} was met, but in a closed loop, which hides the stall: callers send nothing "
+        "while they wait. An open loop (--rate R) counts every request that was due meanwhile"
+    )
+
+
 def _conclude(
     app: App,
     given: dict[str, Any],
@@ -398,6 +411,8 @@ def _conclude(
     missed: list[str],
     runs: Sequence[tuple[str, Result]],
     other_stalls: Sequence[str] = (),
+    *,
+    judged: Sequence[tuple[str, Result]] | None = None,
 ) -> int:
     """Print and save a result's JSON, and report stalls, a busy machine, empty runs and missed objectives.
 
@@ -406,6 +421,7 @@ def _conclude(
     Args:
         runs: every run with its name, which is empty for the running cluster.
         other_stalls: warnings about loads that are not among `runs`.
+        judged: the runs that the objectives apply to; by default all.
 
     Returns:
         The exit code.
@@ -432,6 +448,8 @@ def _conclude(
         app.error(failure)
     if failures:
         return CHECK_FAILED
+    if not missed:
+        _warn_of_hidden_stall(app, given, judged or runs)
     if not app.json:
         for sentence in missed:
             app.error(f"missed {sentence}")

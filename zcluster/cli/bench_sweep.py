@@ -22,7 +22,15 @@ from zcluster.cli.bench_shared import (
 )
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, check_reader, pass_app
-from zcluster.cli.shared.arguments import DURATION, NEW_FILE, output_option, take_output, write_result, write_text
+from zcluster.cli.shared.arguments import (
+    DURATION,
+    NEW_FILE,
+    STREAM,
+    output_option,
+    take_output,
+    write_result,
+    write_text,
+)
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plural
 
@@ -274,4 +282,6 @@ def _report(
                 warnings.append(f"the sweep is incomplete: {reason(cut_short)['message']}")
             write_text(given["svg"], to_svg(curves, f"Throughput and latency: zcluster {what}", conditions, warnings))
         app.show("\n".join(["", *to_text(curves), "", *summary_lines(curves)]))
+        if given["svg"] not in (None, STREAM):
+            app.say(escape(f"wrote the plot to {given['svg']}"))
     app.emit(encoded)

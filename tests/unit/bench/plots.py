@@ -58,7 +58,7 @@ PLOTS = {
         ],
         conditions=f"raft/paxos n=3/5 · durability fsync/interval:10ms/none · mixed tasks · {LONG_NAME} · 2 cores",
         warnings=(
-            "raft, 4 callers: a stall: no request succeeded for 4.0 s of the measured time",
+            "raft, 4 callers: a stall: no request succeeded for 4.0 s, including any wait",
             str(busy_warning(500.0)),
             "the policy failed: ValueError: <b>\x1b[2J\x00 & " + "W" * 900,
         ),

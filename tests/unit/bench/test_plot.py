@@ -55,9 +55,8 @@ def marks_of(root: ElementTree.Element) -> Iterator[Shape]:
         return Shape(name, x - radius, y - radius, x + radius, y + radius)
 
     for path in root.iter(f"{SVG}path"):
-        yield square("a marker", *map(float, re.findall(r"[\d.]+", path.get("d"))[:2]), 4.5)
-    for ring in root.iter(f"{SVG}circle"):
-        yield square("a ring", float(ring.get("cx")), float(ring.get("cy")), 8.5)
+        radius = 8.5 if path.get("class") == "knee" else 4.5
+        yield square("a marker", *map(float, re.findall(r"[\d.]+", path.get("d"))[:2]), radius)
     for line in root.iter(f"{SVG}polyline"):
         points = [complex(*map(float, point.split(","))) for point in line.get("points").split()]
         for first, last in pairwise(points):

@@ -54,7 +54,14 @@ def test_a_sweep_that_still_rises_has_no_knee(steps: list[Result]) -> None:
     assert curve_to_json(steps)["knee"] is None
     assert summary_lines(curves)[0].startswith("no knee")
     assert "┊" not in "".join(to_text(curves))
-    assert "<circle" not in to_svg(curves, "", "")
+    assert "raise --callers-max" in summary_lines(curves)[0]
+    svg = to_svg(curves, "", "")
+    assert 'class="knee"' not in svg and "the knee" not in svg
+
+
+def test_knee_is_marked_and_in_the_key() -> None:
+    svg = to_svg([Curve("rising", CURVE[:3]), Curve("level", CURVE)], "", "")
+    assert svg.count('<path class="knee"') == svg.count("cross: the knee") == 1
 
 
 def test_curve_json() -> None:

@@ -487,6 +487,7 @@ def test_all_policies_with_shares_and_round_trips(run: Run, monkeypatch: pytest.
         assert mixed.split()[-2:] == ["75%", "25%"]
         assert round_trip.endswith("  direct to a lent worker" if policy == "auto" else "  through the router")
     assert "path: through the router" in lines
+    assert sum("draws long tasks takes fewer" in line for line in lines) == 1
     found = json.loads(run("bench", "tasks", "--balance", "round-robin,round_robin", "--json").stdout)["policies"]
     assert (next(iter(found)), len(found)) == ("round_robin", len(BALANCERS))
     assert found["auto"]["round_trip"]["direct_tasks"] == 100
@@ -535,3 +536,34 @@ def test_plot_carries_the_warnings_of_its_run(run: Run, sweep: FakeSweep, monkey
     assert "warning: 2 callers: a stall" in run("bench", "sweep", "--svg", "a.svg").stderr
     for beginning in ("2 callers: a stall", "the machine was busy", "with 4 callers no", "the sweep is incomplete"):
         assert f"Warning: {beginning}" in Path("a.svg").read_text()
+
+
+def test_sweep_names_the_file_of_its_plot(run: Run, sweep: FakeSweep) -> None:
+    assert "wrote the plot to a.svg\n" in run("bench", "sweep", "--svg", "a.svg").stderr
+    assert "wrote" not in run("bench", "sweep", "--svg", "-").stderr
+    assert "wrote" not in run("bench", "sweep").stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "stall_s", "code", "is_warned"),
+    [
+        ("--slo p99=100ms", 4.0, 0, True),
+        ("--slo p99=100ms", 0.0, 0, False),
+        ("--slo p99=100ms --rate 10", 4.0, 0, False),
+        ("--slo p99=0.001ms", 4.0, 8, False),
+        ("--slo max=10s", 4.0, 0, False),
+        ("", 4.0, 0, False),
+    ],
+)
+def test_objective_met_by_a_stalled_closed_loop_gets_a_warning(
+    run: Run,
+    cluster: FakeCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    words: str,
+    stall_s: float,
+    code: int,
+    is_warned: bool,
+) -> None:
+    monkeypatch.setattr("zcluster.bench.run_kv", lambda *_: replace(step(1, 100), stall_s=stall_s))
+    done = run("bench", "kv", *words.split())
+    assert (done.exit_code, "hides the stall" in done.stderr) == (code, is_warned)
