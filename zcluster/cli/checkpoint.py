@@ -16,6 +16,8 @@ def checkpoint(app: App, timeout: float) -> None:
     """Write a checkpoint on every running node. The nodes keep serving requests."""
     cluster = app.running_cluster("checkpoints")
     indices = cluster.checkpoint(timeout)
+    if indices and not app.json:
+        app.say("checkpoints written, each up to this log index:")
     for node, index in indices.items():
         app.show(f"{node}  {index:,}")
     missing = [node.name for node in cluster.spec.nodes if node.name not in indices]

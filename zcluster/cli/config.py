@@ -167,9 +167,10 @@ def _outcome(name: str, value: Any, change: Change) -> str:
     """Return the sentence that tells a setting's new value, and when it takes effect."""
     if value == change.previous and not change.restarted:
         return f"{name} is already {as_toml(value)}"
+    restarted = ", ".join(change.restarted)
     how = {
         "at_once": "in force at once",
-        "restart": "in force after a rolling restart, which is done",
+        "restart": f"in force now, after a restart of {restarted}" if restarted else "in force now",
         "scale": "in force after scaling, which is done",
         "next_start": "in force from the next start",
     }

@@ -230,7 +230,7 @@ def schedules(app: App, queue: str | None) -> None:
         header = ["NAME", "QUEUE", "FUNCTION", "SCHEDULE", "TIME ZONE", "NEXT RUN", "ARGUMENTS"]
         app.show("\n".join(plain_table(header, rows)))
     else:
-        app.say("no stored schedules")
+        app.say(f"no stored schedules; for functions with cron= or every=, see: {app.command} jobs")
 
 
 COMMANDS = (pause, resume, purge, schedule, unschedule, schedules)

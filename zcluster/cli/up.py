@@ -77,8 +77,8 @@ SETTING_FLAGS: Final = (
 @click.option(
     "--balance",
     metavar="POLICY",
-    help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest; any "
-    "other policy places every task.",
+    help=f"How the router spreads tasks over workers: {BALANCE_CHOICES}. The default, auto, is the fastest for "
+    "very short tasks; any other policy places every task.",
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
 @click.option(

@@ -151,6 +151,7 @@ def test_a_stored_schedule_makes_jobs_with_its_arguments(client: zcluster.Client
     until(lambda: len(jobs.list("done")) >= 2)
     assert jobs.list("done")[0].result() == [1]
     assert (jobs.unschedule("tick"), jobs.schedules()) == (True, [])
+    assert "cron= or every=, see: " in z(*jobs_command, "schedules").stderr
     z(*jobs_command, "unschedule", "tick", code=9)
     with pytest.raises(zcluster.InvalidInput, match="cron= or every="):
         jobs.schedule("tick", echo)

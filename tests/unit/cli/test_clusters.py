@@ -390,7 +390,8 @@ def test_resume_says_who_runs(run: Run, cluster: FakeCluster, monkeypatch: pytes
 
 def test_checkpoint_output(run: Run, cluster: FakeCluster) -> None:
     done = run("checkpoint")
-    assert (done.stdout, done.stderr) == ("n1  7\nn3  7\n", "not written by n2, which did not answer\n")
+    assert done.stdout == "n1  7\nn3  7\n"
+    assert done.stderr == "checkpoints written, each up to this log index:\nnot written by n2, which did not answer\n"
     found = json.loads(run("checkpoint", "--json").stdout)
     assert (found["checkpoints"], found["missing"]) == ({"n1": 7, "n3": 7}, ["n2"])
 

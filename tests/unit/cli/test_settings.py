@@ -10,6 +10,8 @@ import msgspec
 import pytest
 
 from tests.unit.cli.conftest import Run
+from zcluster.admin.settings import Change
+from zcluster.cli.config import _outcome
 from zcluster.cli.shared.settings import Sourced, _files, gather, with_defaults
 from zcluster.config import Settings, home
 from zcluster.errors import InvalidInput
@@ -66,7 +68,11 @@ def test_other_variables_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("nodez = 3\n", "unknown key 'nodez'; known: nodes, workers"),
+        ("nodez = 3\n", "unknown key 'nodez'; did you mean nodes?"),
+        ("xyz = 3\n", "unknown key 'xyz'; known: nodes, workers"),
+        ("checkpoint-byte = 3\n", "unknown key 'checkpoint-byte'; did you mean checkpoint_bytes?"),
+        ("queue-max = 9\nqueue_max = 9\n", "queue-max and queue_max are the same setting"),
+        ("checkpoint-seconds = '1ms'\n", "checkpoint-seconds: must be whole seconds, such as 30 or 5m, not '1ms'"),
         ("name = 'x'\n", "unknown key 'name'; choose a cluster with -c or ZCLUSTER_NAME"),
         ("[cluster]\nnodes = 3\n", "unknown key 'cluster'"),
         ("nodes = '3'\n", "nodes must be a whole number, not '3'"),
@@ -83,6 +89,19 @@ def test_bad_file(here: Path, text: str, message: str) -> None:
         gather({})
     assert str(here) in str(caught.value)
     assert message in str(caught.value)
+
+
+def test_file_takes_hyphens_and_units(here: Path) -> None:
+    here.write_text("checkpoint-bytes = '1M'\ncheckpoint_seconds = '5m'\n")
+    found = {name: sourced.value for name, sourced in gather({}).items()}
+    assert found == {"checkpoint_bytes": 1 << 20, "checkpoint_seconds": 300}
+
+
+@pytest.mark.parametrize(
+    ("restarted", "ending"), [(("router",), "in force now, after a restart of router"), ((), "in force now")]
+)
+def test_change_names_the_restarted_processes(restarted: tuple[str, ...], ending: str) -> None:
+    assert _outcome("balance", "random", Change("auto", "restart", restarted)).endswith(ending)
 
 
 def test_related_settings_judged_together(here: Path) -> None:

@@ -2,9 +2,9 @@
 
     flag > ZCLUSTER_<SETTING> > ./zcluster.toml (or --config FILE) > $XDG_CONFIG_HOME/zcluster/config.toml > default
 
-A file holds settings at its top level, by their names in `config.Settings`: `nodes = 5`. Not here: their ranges
-(`config.make_settings` checks those); here a value only has to have the right type, so that the message can name the
-file or variable it came from.
+A file holds settings at its top level, by their names in `config.Settings`: `nodes = 5`. Hyphens may stand for
+underscores. Not here: their ranges (`config.make_settings` checks those); here a value only has to have the right type,
+so that the message can name the file or variable it came from.
 """
 
 from __future__ import annotations
@@ -107,8 +107,8 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     """The settings in a file; an absent one holds none unless `required`.
 
     Raises:
-        InvalidInput: The file is required but missing, unreadable or not valid TOML, or has an unknown key or a value
-            of the wrong type.
+        InvalidInput: The file is required but missing, unreadable or not valid TOML, or has an unknown key, a setting
+            in two spellings or a value of the wrong type.
     """
     try:
         with open(path, "rb") as file:
@@ -121,27 +121,35 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError as error:
         raise InvalidInput(f"{path} is not UTF-8 text (at byte {error.start}); save it as UTF-8") from None
-    content = _parse_toml(path, text)
-    kinds = _kinds()
-    for key, value in content.items():
-        if key not in kinds:
-            advice = (
-                "choose a cluster with -c or ZCLUSTER_NAME"
-                if key in ("name", "cluster")
-                else f"known: {', '.join(kinds)}"
-            )
-            raise InvalidInput(f"{path}: unknown key {key!r}; {advice}")
-        if _is_size(key) and isinstance(value, str):
-            content[key] = _parse_size(f"{path}: {key}", value)
-        elif type(value) is not kinds[key]:
-            wanted = "a whole number" if kinds[key] is int else "text in quotes"
-            raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
-        elif key == "archive":
-            try:
-                content[key] = archive_address(value, path.parent)
-            except InvalidInput as error:
-                raise InvalidInput(f"{path}: {error}") from None
-    return content
+    settings: dict[str, Any] = {}
+    keys: dict[str, str] = {}  # by setting, as the file spells them
+    for key, value in _parse_toml(path, text).items():
+        setting = key.replace("-", "_")
+        if setting in ("name", "cluster"):
+            raise InvalidInput(f"{path}: unknown key {key!r}; choose a cluster with -c or ZCLUSTER_NAME")
+        if setting not in _kinds():
+            raise InvalidInput(f"{path}: unknown key {key!r}; {_advice_for_unknown(setting)}")
+        if setting in keys:
+            raise InvalidInput(f"{path}: {keys[setting]} and {key} are the same setting; remove one of them")
+        keys[setting] = key
+        settings[setting] = _file_value(path, key, setting, value)
+    return settings
+
+
+def _file_value(path: Path, key: str, setting: str, value: Any) -> Any:
+    """Return the value of a setting that a file has under `key`. A size or a time may be text with a unit."""
+    if isinstance(value, str) and (_is_size(setting) or _is_time(setting)):
+        return _parse(setting, f"{path}: {key}", value)
+    kind = _kinds()[setting]
+    if type(value) is not kind:
+        wanted = "a whole number" if kind is int else "text in quotes"
+        raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
+    if setting != "archive":
+        return value
+    try:
+        return archive_address(value, path.parent)
+    except InvalidInput as error:
+        raise InvalidInput(f"{path}: {error}") from None
 
 
 def _parse_toml(path: Path, text: str) -> dict[str, Any]:
@@ -172,6 +180,10 @@ def _is_size(setting: str) -> bool:
     return "_bytes" in setting
 
 
+def _is_time(setting: str) -> bool:
+    return setting.endswith("_seconds")
+
+
 def _parse_size(origin: str, text: str) -> int:
     try:
         return parse_size(text)
@@ -182,7 +194,9 @@ def _parse_size(origin: str, text: str) -> int:
 def _parse(setting: str, origin: str, text: str) -> Any:
     if _is_size(setting):
         return _parse_size(origin, text)
-    if setting.endswith("_seconds"):
+    wanted = "a whole number"
+    if _is_time(setting):
+        wanted = "whole seconds, such as 30 or 5m"
         with suppress(ValueError):
             seconds = float(parse_duration(text))
             if seconds.is_integer():
@@ -191,7 +205,7 @@ def _parse(setting: str, origin: str, text: str) -> Any:
         try:
             return int(text)
         except ValueError:
-            raise InvalidInput(f"{origin}: must be a whole number, not {reprlib.repr(text)}") from None
+            raise InvalidInput(f"{origin}: must be {wanted}, not {reprlib.repr(text)}") from None
     return text
 
 
@@ -220,13 +234,17 @@ def parse_value(setting: str, text: str) -> Any:
 
 def check_known(setting: str) -> None:
     """Raise InvalidInput, with the closest name, if there is no such setting."""
-    if setting in _kinds():
-        return
+    if setting not in _kinds():
+        raise InvalidInput(f"unknown setting {setting!r}; {_advice_for_unknown(setting)}")
+
+
+def _advice_for_unknown(setting: str) -> str:
+    """Name the closest setting, or all if none is close."""
     from difflib import get_close_matches
 
     for close in get_close_matches(setting.lower(), _kinds(), n=1):
-        raise InvalidInput(f"unknown setting {setting!r}; did you mean {close}?")
-    raise InvalidInput(f"unknown setting {setting!r}; known: {', '.join(_kinds())}")
+        return f"did you mean {close}?"
+    return f"known: {', '.join(_kinds())}"
 
 
 # -- values that an existing cluster does not have --------------------------------------------------------------------

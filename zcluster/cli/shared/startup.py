@@ -37,7 +37,7 @@ class StepReporter:
             done = "up" if self._found else "started"
             app.step(f"{plural(len(nodes), 'node')} {done}", " ".join(nodes), seconds)
         elif event == "leader":
-            done = "there" if self._found else "elected"
+            done = "found" if self._found else "elected"
             engine = facts.get("engine", words.RAFT)
             which = f"{facts['leader']}, {words.term_phrase(engine, facts['term'])}"
             app.step(f"{words.leader_word(engine)} {done}", which, seconds)
