@@ -50,6 +50,8 @@ class Placements:
 
     def added_to(self, result: Result) -> Result:
         """Return the result with these counts. A worker that has run no task is listed too."""
+        if result.operations and not self._counts:  # the tasks have not reported any
+            return result
         by_worker = dict.fromkeys(self._workers, 0)
         direct = 0
         for (worker, is_direct), count in self._counts.items():

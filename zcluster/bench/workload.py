@@ -26,12 +26,16 @@ from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, run_processes
 from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
-from zcluster.errors import InvalidInput
+from zcluster.errors import Error, InvalidInput
 from zcluster.platform import allowed_processors
 
+FIRST_ANSWER_S: Final = 5.0
+"""How long a run of tasks waits for the first runner to start, which may take longer than a short warm-up."""
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
 """Counted for each put, so that one pipeline has at most 1,024."""
+
+Task = Callable[[], Placement | None]
 
 
 class KvWork(msgspec.Struct, frozen=True, kw_only=True):
@@ -238,7 +242,7 @@ def run_async_tasks(
     load: Load,
     settings: dict[str, Any],
     on_progress: OnProgress | None,
-    next_task: Callable[[], Callable[[], Placement]] = lambda: placed_noop,
+    next_task: Callable[[], Task] = lambda: placed_noop,
 ) -> Result:
     """Submit tasks from coroutines, and count where they run. By default they are no-ops."""
     placements = Placements(client)
@@ -247,9 +251,22 @@ def run_async_tasks(
     return placements.added_to(result)
 
 
-def _run_blocking_tasks(client: Any, load: Load, settings: dict[str, Any], on_progress: OnProgress | None) -> Result:
+def _start_runner(client: Any) -> Task:
+    """Run a first no-op, and return the one to measure. Workers of 0.6.0 cannot report placements."""
+    try:
+        client.submit(placed_noop).result(FIRST_ANSWER_S)
+    except ModuleNotFoundError:
+        return noop
+    except (Error, TimeoutError):  # the measurement reports a cluster that does not answer
+        pass
+    return placed_noop
+
+
+def _run_blocking_tasks(
+    client: Any, load: Load, settings: dict[str, Any], on_progress: OnProgress | None, task: Task
+) -> Result:
     def round_trip() -> object:
-        return client.submit(placed_noop).result(ANSWER_S)
+        return client.submit(task).result(ANSWER_S)
 
     placements = Placements(client)
     return placements.added_to(run_blocking("tasks", load, round_trip, settings, on_progress, placements.count))
@@ -261,9 +278,10 @@ def run_tasks(cluster: Any, load: Load, on_progress: OnProgress | None = None) -
     client, ours = _connect(cluster)
     try:
         settings = task_settings(client, load)
+        task = _start_runner(client)
         if load.callers == 1 and load.rate is None:
-            return _run_blocking_tasks(client, load, settings, on_progress)
-        return run_async_tasks(client, load, settings, on_progress)
+            return _run_blocking_tasks(client, load, settings, on_progress, task)
+        return run_async_tasks(client, load, settings, on_progress, lambda: task)
     finally:
         if ours:
             client.close()

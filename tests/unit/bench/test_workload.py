@@ -48,8 +48,20 @@ def test_single_caller_submits_blocking() -> None:
 def test_many_callers_submit_async() -> None:
     client = FakeClient()
     result = run_tasks(client, SHORT)
-    assert client.submitted == 0
+    assert client.submitted == 1  # starts a runner before the warm-up
     assert client.aio.submitted > result.operations > 0
+
+
+def test_workers_of_an_earlier_release_are_measured_without_shares() -> None:
+    class Earlier(FakeClient):
+        def submit(self, function):
+            if function.__module__ == "zcluster.bench.placement":
+                raise ModuleNotFoundError(function.__module__)
+            return super().submit(function)
+
+    result = run_tasks(Earlier(), msgspec.structs.replace(SHORT, callers=1))
+    assert result.operations > 0
+    assert (result.errors, result.direct_tasks, result.tasks_by_worker) == (0, None, {})
 
 
 @pytest.mark.parametrize("work", [KvWork(read_ratio=1.1), KvWork(value_size=-1), KvWork(key_space=0)])
