@@ -1,11 +1,12 @@
 """The lanes of a blocking client: which calls get one, and how a caller waits on it.
 
-A lane carries the first attempt of a call, past the client's lock, queues, poller and background thread. It never
-retries. After anything but a plain result, `ClientSession.adopt` takes over the same bytes, so retries have one logic.
+A lane carries the first attempt of a call, past the client's queues, poller and background thread. It never retries.
+After anything but a plain result, `ClientSession.adopt` takes over the same bytes, so retries have one logic.
 
-A caller takes an idle lane out of its list. Other threads, finalizers and signal handlers then get another lane, or
-none. A lane numbers its writes in a session that the connection has lent it, so it shares no state and needs no shield.
-An exception may lose a lane at any point: garbage collection closes it, and a later call opens a new one.
+A caller takes an idle lane out of its list, so other threads and finalizers get another lane, or none. Its frame is
+numbered in the client's one session, whose floor shuts out abandoned writes. Signal handlers wait until the call has
+its result or has been adopted, so a handler's write comes after the one that it interrupts. An exception that another
+thread sends may lose a lane: garbage collection closes it, and a later call opens a new one.
 """
 
 from __future__ import annotations
@@ -13,27 +14,26 @@ from __future__ import annotations
 import sys
 import weakref
 from collections import defaultdict
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId
-from zcluster.client.channel import DESCRIPTORS_MAX
+from zcluster.client.channel import DESCRIPTORS_MAX, Channel
 from zcluster.client.requests import SILENCE_NS, Ops, ReadGroup, timeout_ns
-from zcluster.client.session import ClientSession, FirstAttempt, SessionIds, is_error
-from zcluster.client.shield import SignalArrived, shielded, sleep_until_signal
+from zcluster.client.session import ClientSession, FirstAttempt, is_error
+from zcluster.client.shield import SignalArrived, sleep_until_signal
 from zcluster.platform.clock import monotonic_ns
 from zcluster.transport.lanes import MESSAGE_BYTES_MAX, Lane, lane_path
 
 CALL_BYTES_MAX: Final = MESSAGE_BYTES_MAX - 1024
 CLIENT_LANES_MAX: Final = 16
 """If more threads than this call at once, they share frames on the connection instead."""
-FIRST_CALLS: Final = 2
+FIRST_CALLS: Final = 1
 """This many calls take the connection first, so that a client that makes few needs no extra descriptor."""
 CALLS_AFTER_REFUSAL: Final = 256
-CALLS_AFTER_LARGE_REPLY: Final = 64
-"""A reply that is too large for a lane must be asked for again, and similar calls tend to follow."""
 LOOK_EVERY_MS: Final = 10
-"""A waiting caller looks this often for a new leader."""
+"""A waiting caller looks this often for a new leader. Signal handlers wait for the first look, and no longer."""
 
 _TIMEOUT_S_MIN: Final = LOOK_EVERY_MS / 1000
 _NUMBERS: Final = (int, float)
@@ -43,42 +43,27 @@ _encode: Final = wire.encode
 _decode: Final = wire.decode
 _loaded_modules: Final = sys.modules
 
-
-class Owner(Protocol):
-    """The connection that has the lanes."""
-
-    session: ClientSession
-
-    def endpoint_of(self, replica: ReplicaId) -> str:
-        """Return the address of a node's socket for clients, or "" if it is not known."""
-
-    def lend_session(self) -> SessionIds | None:
-        """See `ClientSession.lend_session`."""
-
-    def adopt_interrupted(self, attempt: FirstAttempt, timeout: float) -> None:
-        """Go on with an attempt whose caller has left through an exception."""
-
-
-class _SessionLane(Lane):
-    """A lane, and the session of its writes once it has made one."""
-
-    __slots__ = ("ids",)
-
-    def __init__(self, path: str) -> None:
-        super().__init__(path)
-        self.ids: SessionIds | None = None
+AdoptOrphan = Callable[[FirstAttempt, float], None]
 
 
 class Lanes:
-    """All lanes of one connection, for any of its threads."""
+    """All lanes of one connection, for any of its threads. Its methods are for shielded callers.
 
-    def __init__(self) -> None:
-        self._idle: defaultdict[ReplicaId, list[_SessionLane]] = defaultdict(list)
-        self._all: weakref.WeakValueDictionary[int, Lane] = weakref.WeakValueDictionary()
-        self._calls_without = FIRST_CALLS  # the next calls that get no lane
-        self._is_closed = False
+    Args:
+        channel: Has the lock of the session, and the nodes' addresses.
+        adopt_orphan: Gets a write whose caller has left through an exception, and its timeout.
+    """
 
-    def call(self, owner: Owner, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | FirstAttempt | None:
+    def __init__(self, session: ClientSession, channel: Channel, adopt_orphan: AdoptOrphan) -> None:
+        self._adopt_orphan = adopt_orphan
+        self._session = session
+        self._channel = channel
+        self._idle: defaultdict[ReplicaId, list[Lane]] = defaultdict(list)
+        self._opening: dict[ReplicaId, Lane] = {}  # connected, but not yet accepted
+        self._all: list[weakref.ref[Lane]] = []
+        self._calls_without = FIRST_CALLS  # the next calls that open no lane
+
+    def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | FirstAttempt | None:
         """Make the first attempt of a read, or of a write if `group` is None.
 
         This is one function, because each further call would cost a busy web server several percent of its writes.
@@ -87,90 +72,92 @@ class Lanes:
             A result for each operation, none of them an error. Or the attempt, for `ClientSession.adopt`. Or None, if
                 nothing was sent.
         """
-        if self._calls_without > 0:
-            self._calls_without -= 1
-            return None
         if type(timeout) not in _NUMBERS or not timeout >= _TIMEOUT_S_MIN or "gevent.monkey" in _loaded_modules:
             return None  # under gevent, a wait on a lane would stop all greenlets
-        session = owner.session
-        replica = session.lane_target(group)
+        session = self._session
+        nodes = session.nodes
+        replica = nodes.leader if group is None else session.read_target(group)
+        idle = self._idle[replica]
         try:
-            lane: _SessionLane | None = self._idle[replica].pop()
+            lane = idle.pop()
         except IndexError:
-            lane = self._open(owner, replica) if replica != NO_REPLICA else None
-        if lane is None:
-            return None
-        ids = None
-        if group is not None:
-            kind, body = wire.READ, _encode((*group, ops))
-        elif ids := lane.ids or owner.lend_session():
-            lane.ids = ids
-            frame_id = ids.next_id
-            ids.next_id = frame_id + 1
-            kind, body = wire.WRITE, _encode((ids.session, frame_id, frame_id, ops))
-        else:
-            self._idle[replica].append(lane)
-            return None
-        if len(body) > CALL_BYTES_MAX:
-            self._idle[replica].append(lane)
-            return None
-        began, term = monotonic_ns(), session.nodes.term
+            if (opened := self._open(replica)) is None:
+                return None
+            lane = opened
+        frame = None
+        began, term = monotonic_ns(), nodes.term
         try:
+            if group is not None:
+                kind, body = wire.READ, _encode((*group, ops))
+            else:
+                with self._channel.lock:
+                    numbered = session.frame_for_lane(ops)
+                if numbered is None:
+                    idle.append(lane)
+                    return None
+                kind, (frame, body) = wire.WRITE, numbered
             reply = lane.exchange(kind, body, LOOK_EVERY_MS)
             if reply is None:
                 reply = _wait(lane, session, term, began + min(timeout_ns(timeout), SILENCE_NS))
         except BaseException:
-            owner.adopt_interrupted(FirstAttempt(ops, group, body, replica, term, began, ids), timeout)
+            self._channel.release_leaked_lock()
+            if frame is not None:
+                self._adopt_orphan(FirstAttempt(ops, group, frame, body, replica, term, began), timeout)
             raise
         if reply and reply[0] == _RESULT and len(reply) > _HEAD_BYTES:
             values = _decode(reply[_HEAD_BYTES:])
             if type(values) is list and (list not in map(type, values) or not any(map(is_error, values))):
-                self._idle[replica].append(lane)
+                if frame is not None:
+                    session.on_lanes.discard(frame)
+                idle.append(lane)
                 return values
-        return self._give_up(lane, FirstAttempt(ops, group, body, replica, term, began, ids), reply)
-
-    def _give_up(self, lane: _SessionLane, attempt: FirstAttempt, reply: bytes | None) -> FirstAttempt:
-        """Note in an attempt what became of it, and keep its lane if that is still sound."""
-        attempt.is_unsent = lane.is_unsent
-        if reply:
-            attempt.reply_kind, attempt.reply_body = reply[0], reply[_HEAD_BYTES:]
-            if not attempt.reply_body:
-                self._calls_without = CALLS_AFTER_LARGE_REPLY
-        if attempt.ids is not None and not attempt.is_settled:
-            lane.ids = None  # its next frame would abandon this one
-        if reply != b"":
-            self._idle[attempt.replica].append(lane)
-        elif not lane.has_answered:  # the node has as many lanes as it may
-            self._calls_without = CALLS_AFTER_REFUSAL
+        attempt = FirstAttempt(ops, group, frame, body, replica, term, began, lane.is_unsent, reply or b"")
+        if not lane.has_ended:
+            idle.append(lane)
         return attempt
 
-    @shielded
-    def _open(self, owner: Owner, replica: ReplicaId) -> _SessionLane | None:
-        if self._is_closed:
+    def _open(self, replica: ReplicaId) -> Lane | None:
+        """Return a new lane once its node has accepted it. An earlier call has connected it, and did not wait."""
+        self._calls_without -= 1
+        if self._calls_without >= 0 or replica == NO_REPLICA or self._channel.closed:
             return None
-        if len(self._all) >= CLIENT_LANES_MAX:
-            for other, lanes in list(self._idle.items()):
-                if other != replica:  # such as an earlier leader
-                    lanes.clear()
-            return None
-        path = lane_path(owner.endpoint_of(replica))
-        try:
-            lane = None if path is None else _SessionLane(path)
-        except ConnectionRefusedError:  # the node was killed
-            return None
-        except OSError:
-            lane = None
-        if lane is None or lane.fileno() >= DESCRIPTORS_MAX:
+        lane = self._opening.pop(replica, None)
+        if lane is None:
+            self._connect(replica)
+        elif lane.is_accepted():
+            return lane
+        elif lane.has_ended:  # the node has as many lanes as it may
             self._calls_without = CALLS_AFTER_REFUSAL
-            return None
-        self._all[id(lane)] = lane
-        return lane
+        else:
+            self._opening[replica] = lane
+        return None
+
+    def _connect(self, replica: ReplicaId) -> None:
+        with self._channel.lock:
+            self._all = [reference for reference in self._all if reference() is not None]
+            if len(self._all) >= CLIENT_LANES_MAX:
+                for other, lanes in list(self._idle.items()):
+                    if other != replica:  # such as an earlier leader
+                        lanes.clear()
+                return
+            path = lane_path(self._channel.endpoint(replica))
+            try:
+                lane = None if path is None else Lane(path)
+            except ConnectionRefusedError:  # the node was killed
+                return
+            except OSError:
+                lane = None
+            if lane is None or lane.fileno() >= DESCRIPTORS_MAX:
+                self._calls_without = CALLS_AFTER_REFUSAL
+                return
+            self._all.append(weakref.ref(lane))
+            self._opening[replica] = lane
 
     def close(self) -> None:
         """Close the idle lanes, and end the waits on the others."""
-        self._is_closed = True
         self._idle.clear()
-        for reference in self._all.valuerefs():
+        self._opening.clear()
+        for reference in self._all:
             if (lane := reference()) is not None:
                 lane.shut()
 

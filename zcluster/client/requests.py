@@ -293,11 +293,6 @@ class Attempts:
     def __len__(self) -> int:
         return len(self._requests)
 
-    @property
-    def latest(self) -> int:
-        """The number of the latest attempt."""
-        return self._number
-
     def begin(self, request: InFlightRequest, replica: ReplicaId) -> int:
         """Register an attempt to `replica`, and return its number."""
         self._number += 1

@@ -72,7 +72,7 @@ class Increment(Calls):
 
 
 class Get(Calls):
-    modules = ("zcluster.client.kv", "zcluster.client.requests")
+    modules = ("zcluster.client.kv", "zcluster.client.requests", "zcluster.client.lanes", "zcluster.transport.lanes")
 
     def prepare(self, token):
         self.witness.kv.put(f"{self.name}/{token}", token.encode(), timeout=WAIT_S)

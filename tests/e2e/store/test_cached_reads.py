@@ -15,6 +15,7 @@ from tests.polling import until
 from zcluster.admin import lifecycle, recover, restore
 from zcluster.cached_reads import reader, table_file
 from zcluster.cached_reads.table import SINCE_VERSION, TABLE_BYTES
+from zcluster.client.lanes import Lanes
 from zcluster.client.session import ClientSession
 from zcluster.system import control
 
@@ -41,13 +42,20 @@ def client(cluster):
 def sent(monkeypatch):
     """The reads that this process has sent to any cluster."""
     reads = []
-    send = ClientSession.read
+    send, call_on_lane = ClientSession.read, Lanes.call
 
     def record(session, op, *arguments):
         reads.append(op)
         send(session, op, *arguments)
 
+    def record_lane(lanes, ops, group, timeout):
+        outcome = call_on_lane(lanes, ops, group, timeout)
+        if outcome is not None and group is not None:
+            reads.extend(ops)
+        return outcome
+
     monkeypatch.setattr(ClientSession, "read", record)
+    monkeypatch.setattr(Lanes, "call", record_lane)
     return reads
 
 

@@ -64,14 +64,13 @@ def test_the_calls_of_a_web_server_bypass_the_session(cluster, client, monkeypat
     assert queued == []
 
 
-def test_one_thread_needs_one_session_and_no_datagrams(cluster, client):
+def test_a_client_with_a_lane_opens_no_datagram_socket(cluster, client):
     for _ in range(100):
         client.kv.increment("count")
-    assert client.kv.backend._connected().session.lend_session() is None
     assert list(Path(cluster.spec.socket_directory).glob("client-*")) == []
 
 
-def test_large_values_and_errors_come_back_through_the_connection(client):
+def test_large_values_and_errors_come_back(client):
     value = bytes(range(256)) * 1000
     client.kv.put("large", value[:50_000])
     for size in range(50_000, 70_000, 10_000):
@@ -98,9 +97,22 @@ def test_an_interrupted_write_goes_on_and_stays_ahead(cluster, client):
     assert client.kv.append("log", b"b", timeout=60) == b"ab"
 
 
+def test_a_handlers_write_comes_after_the_one_that_it_interrupts():
+    with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
+        for _ in range(5):
+            client.kv.put("state", b"starting")
+        cluster.pause("leader")
+        previous = signal.signal(signal.SIGUSR1, lambda *_: client.kv.put("state", b"stopping", timeout=60))
+        threading.Timer(0.003, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1)).start()
+        try:
+            client.kv.put("state", b"running", timeout=60)
+            until(lambda: client.kv.get("state", timeout=60) == b"stopping")
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+
+
 @pytest.mark.parametrize("size_bytes", [1, 100_000])
 def test_a_write_that_has_timed_out_does_not_override_the_next(cluster, client, size_bytes):
-    client.kv.put("large", bytes(100_000))  # the connection now has a session of its own
     cluster.pause("n1")
     with pytest.raises(zcluster.Unknown):
         client.kv.put("key", bytes(size_bytes), timeout=0.05)

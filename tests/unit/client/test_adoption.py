@@ -20,12 +20,11 @@ def driver():
     return registered
 
 
-def attempt_of(driver, reply=None, ids=None, **fields):
-    ids = ids or driver.session.lend_session()
-    _, body = ids.frame(ids.next_id, [PUT])
+def attempt_of(driver, reply=None, **fields):
+    frame, body = driver.session.frame_for_lane([PUT])
     if reply is not None:
-        fields |= {"reply_kind": reply[0], "reply_body": wire.encode(reply[1])}
-    return FirstAttempt([PUT], None, body, 1, 1, driver.now, ids, **fields)
+        fields["reply"] = wire.pack_head(reply[0], 1) + wire.encode(reply[1])
+    return FirstAttempt([PUT], None, frame, body, 1, 1, driver.now, **fields)
 
 
 def adopt(driver, attempt, timeout_ns=10 * SECOND):
@@ -33,7 +32,7 @@ def adopt(driver, attempt, timeout_ns=10 * SECOND):
     driver.flush()
 
 
-def test_an_unanswered_write_is_resent_with_the_same_bytes_and_its_session_comes_back(driver):
+def test_an_unanswered_write_is_resent_with_the_same_bytes(driver):
     attempt = attempt_of(driver)
     adopt(driver, attempt)
     driver.put("next")
@@ -51,22 +50,17 @@ def test_a_redirect_sends_the_same_bytes_to_the_new_leader(driver):
     assert [(replica, body) for replica, _, _, body in driver.sends()] == [(2, attempt.body)]
 
 
-def test_an_operations_error_ends_the_call_and_leaves_the_session_with_the_lane(driver):
+def test_an_operations_error_ends_the_call(driver):
     attempt = attempt_of(driver, (wire.RESULT, [[wire.E_NO_LEASE, "ended"]]))
     adopt(driver, attempt)
     assert [type(value) for _, value in driver.results()] == [LeaseExpired]
-    assert driver.session.lend_session() is None
+    assert driver.sends() == []
 
 
-@pytest.mark.parametrize("has_own_session", [False, True])
-def test_a_forgotten_session_is_replaced_without_an_error(driver, has_own_session):
-    attempt = attempt_of(driver, (wire.RESULT, {"code": wire.E_UNKNOWN_SESSION}))
-    if has_own_session:
-        driver.session._ids.registered(8)
-    adopt(driver, attempt)
-    if not has_own_session:
-        ((_, _, request, _),) = driver.sends()
-        driver.receive(1, wire.RESULT, request, [8])
+def test_a_forgotten_session_is_replaced_without_an_error(driver):
+    adopt(driver, attempt_of(driver, (wire.RESULT, {"code": wire.E_UNKNOWN_SESSION})))
+    ((_, _, request, _),) = driver.sends()
+    driver.receive(1, wire.RESULT, request, [8])
     assert [wire.decode(body) for *_, body in driver.sends()] == [[8, 1, 1, [PUT]]]
 
 
@@ -87,25 +81,38 @@ def test_a_closed_client_tells_whether_the_attempt_had_left(driver, is_unsent, e
         adopt(driver, attempt)
 
 
-def test_no_write_overtakes_one_that_has_timed_out(driver):
+def floor_of(body):
+    return wire.decode_frame(body).floor
+
+
+def test_the_next_write_shuts_out_one_that_has_timed_out(driver):
     attempt = attempt_of(driver)
     driver.now += 50 * MS
     adopt(driver, attempt, 50 * MS)
-    assert [body for *_, body in driver.sends()] == [attempt.body]
-    driver.advance(1)
     assert [type(value) for _, value in driver.results()] == [Unknown]
-    assert driver.session.lane_target(None) == NO_REPLICA
+    (session, _), body = driver.session.frame_for_lane([PUT])
+    assert (session, floor_of(body)) == (7, attempt.frame[1] + 1)
 
-    driver.put("later")
+
+def test_no_floor_passes_a_frame_on_a_lane(driver):
+    (_, first_id), _ = driver.session.frame_for_lane([PUT])
+    _, on_other_lane = driver.session.frame_for_lane([PUT])
+    driver.put("queued")
     driver.flush()
-    ((_, _, request, _),) = driver.sends()
-    driver.receive(1, wire.RESULT, request, [6])
-    assert driver.session.lane_target(None) == 1
+    ((*_, queued),) = driver.sends()
+    assert floor_of(on_other_lane) == floor_of(queued) == first_id
 
 
-def test_a_session_with_a_write_in_flight_is_not_lent(driver):
+def test_a_frame_whose_caller_has_vanished_does_not_block_the_session(driver):
+    driver.session.frame_for_lane([PUT])
+    for _ in range(wire.WINDOW):
+        frame, body = driver.session.frame_for_lane([PUT])
+        driver.session.on_lanes.discard(frame)
+        assert frame[1] - floor_of(body) < wire.WINDOW
+    assert floor_of(body) == frame[1]
+
+
+def test_a_write_stays_behind_one_in_flight(driver):
     driver.put("pending")
     driver.flush()
-    assert driver.session.lend_session() is None
-    assert driver.session.lane_target(None) == NO_REPLICA
-    assert driver.session.lane_target((wire.LINEARIZABLE, 0)) == 1
+    assert driver.session.frame_for_lane([PUT]) is None

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import select
+import socket
 import tempfile
 from contextlib import closing
 
@@ -23,7 +26,8 @@ class Node:
 
     def connect(self):
         lane = Lane(lane_path(self.endpoint))
-        self.listener.accept()
+        assert not lane.is_accepted()
+        assert (self.listener.accept() is not None) == lane.is_accepted()
         return lane
 
     def requests(self):
@@ -54,9 +58,15 @@ def test_a_late_reply_is_not_taken_for_that_of_the_next_request(node):
     assert lane.receive()[wire.HEAD_BYTES :] == b"right"
 
 
-@pytest.mark.parametrize(("excess", "arrives"), [(0, True), (1, False)])
-def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives):
-    lane, body = node.connect(), bytes(MESSAGE_BYTES_MAX - wire.HEAD_BYTES + excess)
+def no_descriptor(*arguments):
+    raise OSError(errno.EMFILE, "too many open files")
+
+
+@pytest.mark.parametrize(("excess", "arrives"), [(0, True), (1, True), (16 << 20, True), (1, False)])
+def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives, monkeypatch):
+    lane, body = node.connect(), os.urandom(MESSAGE_BYTES_MAX - wire.HEAD_BYTES + excess)
+    if not arrives:
+        monkeypatch.setattr("zcluster.platform.memory_file", no_descriptor)
     lane.exchange(wire.READ, b"", 0)
     node.answer(*node.requests(), body)
     assert lane.receive()[wire.HEAD_BYTES :] == (body if arrives else b"")
@@ -64,7 +74,7 @@ def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives):
 
 def test_a_full_node_refuses_a_lane_until_another_has_ended(node):
     first, _second, refused = (node.connect() for _ in range(LANES + 1))
-    assert (refused.exchange(wire.WRITE, b"x", 0), refused.is_unsent) == (b"", True)
+    assert refused.has_ended
     first.close()
     assert node.requests() == []
     third = node.connect()
@@ -72,10 +82,24 @@ def test_a_full_node_refuses_a_lane_until_another_has_ended(node):
     assert [body for *_, body in node.requests()] == [b"x"]
 
 
+def test_a_node_without_a_free_descriptor_keeps_its_lanes_and_takes_no_more(node, monkeypatch):
+    lane, waiting = node.connect(), Lane(lane_path(node.endpoint))
+    monkeypatch.setattr(socket.socket, "accept", no_descriptor)
+    assert node.listener.accept() is None
+    assert (node.listener.fd, waiting.is_accepted(), waiting.has_ended) == (-1, False, True)
+    lane.exchange(wire.WRITE, b"x", 0)
+    assert len(node.requests()) == 1
+
+
+def test_a_request_that_is_too_large_does_not_leave(node):
+    lane = node.connect()
+    assert (lane.exchange(wire.READ, bytes(MESSAGE_BYTES_MAX), 0), lane.is_unsent, lane.has_ended) == (b"", True, False)
+
+
 @pytest.mark.parametrize(("kind", "size_bytes"), [(wire.FAULTS, 1), (wire.WRITE, MESSAGE_BYTES_MAX)])
 def test_any_other_message_ends_the_lane(node, kind, size_bytes):
     lane = node.connect()
-    lane.exchange(kind, bytes(size_bytes), 0)
+    lane._socket.send(wire.pack_head(kind, 1) + bytes(size_bytes))
     assert node.requests() == []
     assert (lane.receive(), len(node.listener)) == (b"", 0)
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from zcluster.base import wire
 from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.client.requests import SILENCE_NS, Ops, ReadGroup
-from zcluster.client.session import ClientSession, FirstAttempt, SessionIds
+from zcluster.client.session import ClientSession, FirstAttempt
 from zcluster.sim.world import World
 
 BLOCKING_SHARE: Final = 0.4
@@ -52,7 +52,6 @@ class SimulatedLanes:
         self._pump = pump
         self._random = world.random(label)
         self._is_used = self._random.random() < BLOCKING_SHARE
-        self._idle_sessions: list[SessionIds] = []
         self._waiting: dict[int, _Waiting] = {}  # by request number
         self._request = FIRST_REQUEST
 
@@ -61,19 +60,18 @@ class SimulatedLanes:
     ) -> bool:
         """Begin a call on a lane, if it may take one."""
         session, now = self._session, self._world.now
-        replica = session.lane_target(group)
+        replica = session.nodes.leader if group is None else session.read_target(group)
         if not self._is_used or replica == NO_REPLICA or ops[0][0] == wire.OP_SCAN:
             return False
-        ids = None
+        frame = None
         if group is not None:
             kind, body = wire.READ, wire.encode((*group, ops))
+        elif (numbered := session.frame_for_lane(ops)) is not None:
+            kind, (frame, body) = wire.WRITE, numbered
         else:
-            ids = self._idle_sessions.pop() if self._idle_sessions else session.lend_session()
-            if ids is None:
-                return False
-            kind, body = wire.WRITE, ids.frame(ids.next_id, ops)[1]
+            return False
         self._request += 1
-        attempt = FirstAttempt(ops, group, body, replica, session.nodes.term, now, ids)
+        attempt = FirstAttempt(ops, group, frame, body, replica, session.nodes.term, now)
         self._waiting[self._request] = _Waiting(attempt, token, deadline, is_pipeline)
         wait = min(SILENCE_NS, deadline - now)
         if not self._send(replica, kind, self._request, body):
@@ -90,7 +88,7 @@ class SimulatedLanes:
             return False
         waiting = self._waiting.get(request)
         if waiting is not None:
-            waiting.attempt.reply_kind, waiting.attempt.reply_body = kind, body
+            waiting.attempt.reply = wire.pack_head(kind, request) + body
             self._hand_over(request)
         return True
 
@@ -99,7 +97,5 @@ class SimulatedLanes:
         if waiting is None:
             return
         attempt, token, deadline, is_pipeline = waiting
-        if attempt.ids is not None and attempt.is_settled:
-            self._idle_sessions.append(attempt.ids)
         self._session.adopt(attempt, token, deadline, self._world.now, is_pipeline=is_pipeline)
         self._pump()
