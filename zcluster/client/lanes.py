@@ -32,6 +32,8 @@ CLIENT_LANES_MAX: Final = 16
 FIRST_CALLS: Final = 1
 """This many calls take the connection first, so that a client that makes few needs no extra descriptor."""
 CALLS_AFTER_REFUSAL: Final = 256
+READS_AFTER_LARGE_REPLY: Final = 64
+"""The connection carries a large reply faster than a lane does, and similar reads tend to follow."""
 LOOK_EVERY_MS: Final = 10
 """A waiting caller looks this often for a new leader. Signal handlers wait for the first look, and no longer."""
 
@@ -62,6 +64,7 @@ class Lanes:
         self._opening: dict[ReplicaId, Lane] = {}  # connected, but not yet accepted
         self._all: list[weakref.ref[Lane]] = []
         self._calls_without = FIRST_CALLS  # the next calls that open no lane
+        self._reads_without = 0  # the next reads that take none
 
     def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | FirstAttempt | None:
         """Make the first attempt of a read, or of a write if `group` is None.
@@ -76,7 +79,13 @@ class Lanes:
             return None  # under gevent, a wait on a lane would stop all greenlets
         session = self._session
         nodes = session.nodes
-        replica = nodes.leader if group is None else session.read_target(group)
+        if group is None:
+            replica = nodes.leader
+        elif self._reads_without > 0:
+            self._reads_without -= 1
+            return None
+        else:
+            replica = session.read_target(group)
         idle = self._idle[replica]
         try:
             lane = idle.pop()
@@ -98,7 +107,7 @@ class Lanes:
                 kind, (frame, body) = wire.WRITE, numbered
             reply = lane.exchange(kind, body, LOOK_EVERY_MS)
             if reply is None:
-                reply = _wait(lane, session, term, began + min(timeout_ns(timeout), SILENCE_NS))
+                reply = self._wait(lane, term, began + min(timeout_ns(timeout), SILENCE_NS))
         except BaseException:
             self._channel.release_leaked_lock()
             if frame is not None:
@@ -115,6 +124,19 @@ class Lanes:
         if not lane.has_ended:
             idle.append(lane)
         return attempt
+
+    def _wait(self, lane: Lane, term: int, until: Nanoseconds) -> bytes | None:
+        """Wait for a late or large reply, and return as `Lane.receive` does. A new leader or a signal ends the wait."""
+        reply = lane.receive()
+        while reply is None and (left_ns := until - monotonic_ns()) > 0 and term == self._session.nodes.term:
+            try:
+                sleep_until_signal(lane.poll, min(LOOK_EVERY_MS, left_ns / MS))
+            except SignalArrived:
+                return None
+            reply = lane.receive()
+        if reply is not None and len(reply) > MESSAGE_BYTES_MAX:
+            self._reads_without = READS_AFTER_LARGE_REPLY
+        return reply
 
     def _open(self, replica: ReplicaId) -> Lane | None:
         """Return a new lane once its node has accepted it. An earlier call has connected it, and did not wait."""
@@ -160,15 +182,3 @@ class Lanes:
         for reference in self._all:
             if (lane := reference()) is not None:
                 lane.shut()
-
-
-def _wait(lane: Lane, session: ClientSession, term: int, until: Nanoseconds) -> bytes | None:
-    """Wait for a late reply, and return as `Lane.receive` does. A new leader or a deferred signal ends the wait."""
-    while (left_ns := until - monotonic_ns()) > 0 and term == session.nodes.term:
-        try:
-            is_readable = sleep_until_signal(lane.poll, min(LOOK_EVERY_MS, left_ns / MS))
-        except SignalArrived:
-            return None
-        if is_readable and (reply := lane.receive()) is not None:
-            return reply
-    return lane.receive()

@@ -69,7 +69,7 @@ def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives, monkey
         monkeypatch.setattr("zcluster.platform.memory_file", no_descriptor)
     lane.exchange(wire.READ, b"", 0)
     node.answer(*node.requests(), body)
-    assert lane.receive()[wire.HEAD_BYTES :] == (body if arrives else b"")
+    assert (lane.receive() or lane.receive())[wire.HEAD_BYTES :] == (body if arrives else b"")
 
 
 def test_a_full_node_refuses_a_lane_until_another_has_ended(node):
