@@ -2,8 +2,8 @@
 
     kv/                 the key-value store: its facades and backends, pipelines, transactions, leases and watches
     connection          a session joined to sockets, with blocking calls for threads
-    lanes               sockets of their own for the first attempts of blocking calls
     loop_connection     the same for an event loop
+    lanes               sockets of their own for the first attempts of blocking calls
     session             retries, leader hints, deadlines and exactly-once (pure)
     standing            requests that wait at the leader or repeat by the clock (pure)
     question            a standing request with one answer (pure)

@@ -1,4 +1,4 @@
-"""Support for the SQL databases that a program uses through Django or SQLAlchemy. See docs/web.md.
+"""Support for the SQL databases that a program uses through Django or SQLAlchemy. See docs/reference/web.md.
 
     connections        closing Django's broken and expired connections around each job, batch and call
     watching           which uncommitted writes a block of code makes

@@ -48,8 +48,8 @@ One `client.submit(f, x)`, from the call to its result:
     client.connection       Link._on_result            finds the call, and settles it
     client.task_future      TaskFuture.result          unpickles the result
 
-A client that submits one short task after another is lent a worker, and sends those tasks straight to its runner
-(`client.loan`).
+Under the policy `auto`, a client that submits one short task after another is lent a worker, and sends those tasks
+straight to its runner (`client.loan`).
 
 Guarantees:
   * A task runs at least once. It runs again only if the process that ran it is proven dead, if its result was lost

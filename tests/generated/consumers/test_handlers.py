@@ -1,4 +1,4 @@
-"""A deployed consumer skips no record in silence, whatever the form of its function (docs/consumer-groups.md)."""
+"""A deployed consumer skips no record in silence, whatever its function does (docs/reference/streams.md)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Streams on NATS JetStream, through the nats-py client. See docs/adapters.md.
+"""Streams on NATS JetStream, through the nats-py client. See docs/reference/adapters.md.
 
     backend     the `StreamBackend` that the handles call
     streams     appending, reading, retention and trimming, as coroutines
