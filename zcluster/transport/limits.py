@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import threading
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sized
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -89,25 +89,27 @@ class Admission:
         with suppress(OSError):
             self._note.unlink()
 
-    def look(self, clients: int) -> None:
+    def look(self, clients: int, lanes: Sized = ()) -> None:
         """Write the note if descriptors have run short. `clients` is the number of clients seen so far.
 
         Descriptors are counted only now and then. A thread removes the note once there is room again.
+        The `lanes` come out of the reserve, so they keep no client away.
         """
         if clients < self._count_at:
             return
-        spare = _spare()
+        spare = _spare() + len(lanes)
         self._count_at = clients + max(1, spare // 4)
         if spare <= 0 and (self._waiting is None or not self._waiting.is_alive()):
             text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}"
             with suppress(OSError, RuntimeError):  # then the next client tries
                 self._note.write_text(text)
                 share(self._note)
-                self._waiting = threading.Thread(target=self._wait_for_room, name="admission", daemon=True)
+                self._waiting = threading.Thread(target=self._wait_for_room, args=(lanes,), name="admission")
+                self._waiting.daemon = True
                 self._waiting.start()
 
-    def _wait_for_room(self) -> None:
-        while _spare() <= 0:
+    def _wait_for_room(self, lanes: Sized) -> None:
+        while _spare() + len(lanes) <= 0:
             time.sleep(LOOK_AGAIN_S)
         with suppress(OSError):
             self._note.unlink()

@@ -58,6 +58,13 @@ def test_full_server_refuses_clients_until_room(tmp_path: Path, monkeypatch: pyt
     check_admission(tmp_path, ["n1"])
 
 
+def test_lanes_keep_no_client_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "_spare", lambda: -1)
+    (tmp_path / "run").mkdir()
+    Admission(tmp_path, "n1").look(1, ["lane", "another"])
+    assert list((tmp_path / "run").iterdir()) == []
+
+
 def test_killed_full_server_refuses_nobody(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "n1.full").write_text(f"{2**22 + 1} 17 1024")
