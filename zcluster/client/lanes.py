@@ -2,6 +2,7 @@
 
 A lane carries the first attempt of a call, past the client's queues, poller and background thread. It never retries.
 After anything but a plain result, `ClientSession.adopt` takes over the same bytes, so retries have one logic.
+If no reply has come by then, the channel listens on the lane, so a slow node's first answer still counts.
 
 A caller takes an idle lane out of its list, so other threads and finalizers get another lane, or none. Its frame is
 numbered in the client's one session, whose floor shuts out abandoned writes. Signal handlers wait until the call has
@@ -11,11 +12,13 @@ thread sends may lose a lane: garbage collection closes it, and a later call ope
 
 from __future__ import annotations
 
+import select
 import sys
 import weakref
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from zcluster.base import wire
 from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId
@@ -46,6 +49,19 @@ _decode: Final = wire.decode
 _loaded_modules: Final = sys.modules
 
 AdoptOrphan = Callable[[FirstAttempt, float], None]
+OnMessage = Callable[[ReplicaId, list[bytes], Nanoseconds], None]
+
+
+class Handover(NamedTuple):
+    """An attempt for `ClientSession.adopt`, and its lane if a reply may still come there."""
+
+    attempt: FirstAttempt
+    silent_lane: Lane | None
+
+
+class _AdoptedAttempt(NamedTuple):
+    replica: ReplicaId
+    number: int
 
 
 class Lanes:
@@ -54,26 +70,30 @@ class Lanes:
     Args:
         channel: Has the lock of the session, and the nodes' addresses.
         adopt_orphan: Gets a write whose caller has left through an exception, and its timeout.
+        on_message: Gets a late reply, as the channel's callback of that name does.
     """
 
-    def __init__(self, session: ClientSession, channel: Channel, adopt_orphan: AdoptOrphan) -> None:
+    def __init__(
+        self, session: ClientSession, channel: Channel, adopt_orphan: AdoptOrphan, on_message: OnMessage
+    ) -> None:
         self._adopt_orphan = adopt_orphan
+        self._on_message = on_message
         self._session = session
         self._channel = channel
         self._idle: defaultdict[ReplicaId, list[Lane]] = defaultdict(list)
         self._opening: dict[ReplicaId, Lane] = {}  # connected, but not yet accepted
+        self._silent: dict[Lane, _AdoptedAttempt] = {}  # the channel listens on them
         self._all: list[weakref.ref[Lane]] = []
         self._calls_without = FIRST_CALLS  # the next calls that open no lane
         self._reads_without = 0  # the next reads that take none
 
-    def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | FirstAttempt | None:
+    def call(self, ops: Ops, group: ReadGroup | None, timeout: float) -> list[Any] | Handover | None:
         """Make the first attempt of a read, or of a write if `group` is None.
 
         This is one function, because each further call would cost a busy web server several percent of its writes.
 
         Returns:
-            A result for each operation, none of them an error. Or the attempt, for `ClientSession.adopt`. Or None, if
-                nothing was sent.
+            A result for each operation, none of them an error. Or a handover. Or None, if nothing was sent.
         """
         if type(timeout) not in _NUMBERS or not timeout >= _TIMEOUT_S_MIN or "gevent.monkey" in _loaded_modules:
             return None  # under gevent, a wait on a lane would stop all greenlets
@@ -121,9 +141,9 @@ class Lanes:
                 idle.append(lane)
                 return values
         attempt = FirstAttempt(ops, group, frame, body, replica, term, began, lane.is_unsent, reply or b"")
-        if not lane.has_ended:
+        if reply is not None and not lane.has_ended:
             idle.append(lane)
-        return attempt
+        return Handover(attempt, lane if reply is None else None)
 
     def _wait(self, lane: Lane, term: int, until: Nanoseconds) -> bytes | None:
         """Wait for a late or large reply, and return as `Lane.receive` does. A new leader or a signal ends the wait."""
@@ -137,6 +157,25 @@ class Lanes:
         if reply is not None and len(reply) > MESSAGE_BYTES_MAX:
             self._reads_without = READS_AFTER_LARGE_REPLY
         return reply
+
+    def listen(self, lane: Lane, replica: ReplicaId, number: int) -> None:
+        """Pass the lane's late reply on, as the reply to the session's attempt `number`. Needs the lock."""
+        self._silent[lane] = _AdoptedAttempt(replica, number)
+        self._channel.watch(lane.fileno(), select.POLLIN, partial(self._take_late_reply, lane))
+
+    def _take_late_reply(self, lane: Lane, events: int) -> None:
+        reply = lane.receive()
+        if reply is None:
+            return
+        replica, number = self._stop_listening(lane)
+        if not lane.has_ended:
+            self._idle[replica].append(lane)
+        if len(reply) > _HEAD_BYTES:
+            self._on_message(replica, [wire.pack_head(reply[0], number), reply[_HEAD_BYTES:]], monotonic_ns())
+
+    def _stop_listening(self, lane: Lane) -> _AdoptedAttempt:
+        self._channel.unwatch(lane.fileno())
+        return self._silent.pop(lane)
 
     def _open(self, replica: ReplicaId) -> Lane | None:
         """Return a new lane once its node has accepted it. An earlier call has connected it, and did not wait."""
@@ -156,11 +195,8 @@ class Lanes:
 
     def _connect(self, replica: ReplicaId) -> None:
         with self._channel.lock:
-            self._all = [reference for reference in self._all if reference() is not None]
+            self._drop_unneeded()
             if len(self._all) >= CLIENT_LANES_MAX:
-                for other, lanes in list(self._idle.items()):
-                    if other != replica:  # such as an earlier leader
-                        lanes.clear()
                 return
             path = lane_path(self._channel.endpoint(replica))
             try:
@@ -175,8 +211,20 @@ class Lanes:
             self._all.append(weakref.ref(lane))
             self._opening[replica] = lane
 
+    def _drop_unneeded(self) -> None:
+        """Drop the silent lanes whose calls have ended, and idle ones to nodes that get no calls. Needs the lock."""
+        session = self._session
+        for lane in [lane for lane, attempt in self._silent.items() if not session.awaits_reply(*attempt)]:
+            self._stop_listening(lane)
+        for replica, lanes in list(self._idle.items()):
+            if replica not in (session.nodes.leader, session.nodes.read_target):
+                lanes.clear()
+        self._all = [reference for reference in self._all if reference() is not None]
+
     def close(self) -> None:
-        """Close the idle lanes, and end the waits on the others."""
+        """Close the idle lanes, and end the waits on the others. Needs the lock."""
+        for silent_lane in list(self._silent):
+            self._stop_listening(silent_lane)
         self._idle.clear()
         self._opening.clear()
         for reference in self._all:

@@ -276,8 +276,15 @@ def datagram_socket() -> socket:
     return socket(AF_UNIX, SOCK_DGRAM | _SOCK_NONBLOCK)
 
 
+class _SelfClosingSocket(socket):
+    """Closes without a warning when collected. A finalizer in Python could swallow another thread's exception."""
+
+    __slots__ = ()
+    __del__ = socket.close
+
+
 def packet_socket() -> socket:
-    return socket(AF_UNIX, common.SOCK_SEQPACKET | _SOCK_NONBLOCK)
+    return _SelfClosingSocket(AF_UNIX, common.SOCK_SEQPACKET | _SOCK_NONBLOCK)
 
 
 def grow_pipe(pipe: int, size_bytes: int) -> None:

@@ -80,7 +80,9 @@ def test_large_values_and_errors_come_back(client):
         client.kv.increment("large")
 
 
-def test_an_interrupted_write_goes_on_and_stays_ahead(cluster, client):
+def interrupt_an_append(cluster, client):
+    """Pause the node, and leave an append of b"a" through a signal handler's exception."""
+
     def interrupt(number, frame):
         raise FileNotFoundError(2, "of the handler")
 
@@ -92,8 +94,21 @@ def test_an_interrupted_write_goes_on_and_stays_ahead(cluster, client):
             client.kv.append("log", b"a", timeout=60)
     finally:
         signal.signal(signal.SIGUSR1, previous)
+
+
+def test_an_interrupted_write_stays_ahead_of_the_next(cluster, client):
+    interrupt_an_append(cluster, client)
+    resume = threading.Timer(0.1, cluster.resume, ("n1",))
+    resume.start()
+    assert client.kv.append("log", b"b", timeout=60) == b"ab"
+    resume.join()
+
+
+def test_an_interrupted_write_goes_on_after_its_node_has_died(cluster, client):
+    interrupt_an_append(cluster, client)
     cluster.kill("n1")  # it has never read the lane
     cluster.start("n1")
+    until(lambda: client.kv.get("log", timeout=60))
     assert client.kv.append("log", b"b", timeout=60) == b"ab"
 
 
@@ -122,6 +137,41 @@ def test_a_write_that_has_timed_out_does_not_override_the_next(cluster, client, 
     resume.join()
     client.kv.put("other", bytes(100_000))
     assert client.kv.get("key") == b"second"
+
+
+@pytest.mark.parametrize("value", [b"small", bytes(100_000)], ids=["small", "large"])
+def test_a_late_reply_on_the_lane_answers_the_call(cluster, client, monkeypatch, value):
+    client.kv.put("key", value)
+    connection = client.kv.backend._connected()
+    monkeypatch.setattr(connection.channel, "send", lambda key, parts: True)  # no second attempt arrives
+
+    def answer_late(call):
+        cluster.pause("n1")
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(call)
+            until(lambda: connection._lanes._silent)
+            cluster.resume("n1")
+            return waiting.result()
+
+    assert [answer_late(lambda: client.kv.increment("count", timeout=30)) for _ in range(2)] == [1, 2]
+    assert answer_late(lambda: client.kv.get("key", timeout=30)) == value
+
+
+def test_lanes_whose_replies_never_come_are_given_up(cluster, client):
+    lanes: Lanes = client.kv.backend._connected()._lanes
+    cluster.pause("n1")
+    for silent_count in (1, 0):
+        with pytest.raises(zcluster.Timeout):
+            client.kv.get("warm", timeout=0.02)
+        assert len(lanes._silent) == silent_count
+
+
+def test_calls_go_on_after_select_poll_is_patched_away(cluster, monkeypatch):
+    with cluster.connect() as client:
+        client.kv.put("count", b"0")
+        monkeypatch.delattr("select.poll")
+        assert [client.kv.increment("count") for _ in range(4)] == [1, 2, 3, 4]
+        monkeypatch.undo()
 
 
 def test_a_write_to_a_dead_node_is_certainly_not_applied(cluster, client):

@@ -203,7 +203,9 @@ def datagram_socket() -> socket:
 
 
 def packet_socket() -> socket:
-    """Return a Unix socket for a connection that keeps the boundaries of messages. It does not block.
+    """Return a Unix socket for a connection that keeps the boundaries of messages.
+
+    The socket does not block, and garbage collection closes it without a warning.
 
     Raises:
         OSError: The socket cannot be created. In portable mode it never can.
