@@ -64,6 +64,17 @@ def test_writes_are_answered_at_once_and_the_upkeep_follows_in_time():
     assert replica.next_deadline() == NEVER, "an idle node does not wake up"
 
 
+def test_a_leader_is_idle_only_without_a_write_in_flight():
+    replica, core = leader(Duty())
+    assert replica.is_idle_leader
+    replica.client_message(A, wire.WRITE, 1, b"x", QUICK_FOR)
+    effects(replica, QUICK_FOR)
+    assert not replica.is_idle_leader
+    core.commit(b"x")
+    effects(replica, 2 * QUICK_FOR)
+    assert replica.is_idle_leader
+
+
 def test_a_watcher_gets_its_turn_with_the_entry():
     replica, core = leader(duty := Duty())
     duty.has_waiters = True
