@@ -175,7 +175,14 @@ def test_calls_go_on_after_select_poll_is_patched_away(cluster, monkeypatch):
 
 
 def test_a_write_to_a_dead_node_is_certainly_not_applied(cluster, client):
+    connection = client.kv.backend._connected()
+
+    def is_disconnected():
+        with connection.channel.lock:
+            return not connection.channel.send(connection.session.nodes.leader, [b""])
+
     cluster.kill("n1")
+    until(is_disconnected)  # ZeroMQ takes a message until its thread has seen the exit
     with pytest.raises(zcluster.NoQuorum):
         client.kv.put("key", b"value", timeout=0.5)
 
