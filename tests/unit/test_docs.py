@@ -75,8 +75,8 @@ def test_modules_exist(page: Path) -> None:
 
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
 WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
-FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
-"""Names of Python and systemd."""
+FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp", "quad_vec"}
+"""Names of Python, systemd and SciPy."""
 OF_CELERY_AND_RQ = {"AsyncResult", "app.send_task", "get_current_job", "job.get_status", "job.latest_result"}
 FOREIGN_MODULES = (
     "huey.",
