@@ -208,6 +208,7 @@ class InFlightRequest:
         queue: The queue that the batch came from, if any.
         attempts: Request number -> replica, for each unanswered attempt.
         forgotten: An attempt was dropped from `attempts`, and may have been applied.
+        has_spare_attempt: It was resent although nothing suggested a loss, so two answers are likely to come.
         pinned: The only replica that can answer, as long as it seems reachable; otherwise NO_REPLICA.
         retry_at: The time of the next attempt.
         tried: The (leader, term) of the latest attempt.
@@ -221,6 +222,7 @@ class InFlightRequest:
         "body",
         "forgotten",
         "frame_id",
+        "has_spare_attempt",
         "kind",
         "pinned",
         "queue",
@@ -243,6 +245,7 @@ class InFlightRequest:
         self.frame_id = 0
         self.attempts: dict[int, ReplicaId] = {}
         self.forgotten = False
+        self.has_spare_attempt = False
         self.retry_at: Nanoseconds = 0
         self.tried: tuple[ReplicaId, int] = (0, 0)
         self._tries = 0  # attempts without an answer; lengthens the backoff

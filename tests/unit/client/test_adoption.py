@@ -64,6 +64,44 @@ def test_a_forgotten_session_is_replaced_without_an_error(driver):
     assert [wire.decode(body) for *_, body in driver.sends()] == [[8, 1, 1, [PUT]]]
 
 
+FORGOTTEN = {"code": wire.E_UNKNOWN_SESSION}
+
+
+def interrupt(driver):
+    """Adopt an attempt whose reply has not come, as after a signal. Return the numbers of it and of its copy."""
+    attempt = attempt_of(driver)
+    on_lane = driver.session.adopt(attempt, "lane", driver.now + 10 * SECOND, driver.now, is_pipeline=False)
+    driver.flush()
+    ((_, _, resent, _),) = driver.sends()
+    return on_lane, resent
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_a_signal_does_not_turn_a_forgotten_session_into_an_unknown_outcome(driver, order):
+    for number in order(interrupt(driver)):
+        driver.receive(1, wire.RESULT, number, FORGOTTEN)
+    ((_, _, request, _),) = driver.sends()
+    driver.receive(1, wire.RESULT, request, [8])
+    assert [wire.decode(body) for *_, body in driver.sends()] == [[8, 1, 1, [PUT]]]
+    assert driver.results() == []
+
+
+def test_a_write_that_was_applied_just_before_its_session_ended_is_not_repeated(driver):
+    on_lane, resent = interrupt(driver)
+    driver.receive(1, wire.RESULT, resent, FORGOTTEN)
+    driver.receive(1, wire.RESULT, on_lane, [5])
+    assert (driver.results(), driver.sends()) == ([("lane", 5)], [])
+
+
+def test_the_outcome_is_unknown_if_the_session_has_ended_and_the_lane_stays_silent(driver):
+    _, resent = interrupt(driver)
+    driver.receive(1, wire.RESULT, resent, FORGOTTEN)
+    driver.advance(1000)
+    (request,) = (number for _, kind, number, _ in driver.sends() if kind == wire.WRITE)
+    driver.receive(1, wire.RESULT, request, FORGOTTEN)
+    assert [type(value) for _, value in driver.results()] == [Unknown]
+
+
 @pytest.mark.parametrize(("is_unsent", "error"), [(True, NoQuorum), (False, Unknown)])
 def test_a_timeout_tells_whether_the_attempt_had_left(driver, is_unsent, error):
     attempt = attempt_of(driver, is_unsent=is_unsent)
