@@ -95,13 +95,7 @@ def up(
             _restart_with_data(control, settings_given, data)
             found = False
         if found:
-            spec = load_spec(directory)
-            different = differences(spec.settings, settings_given)
-            changes = [setting for setting in (*GATEWAY_SETTINGS, "archive") if different.pop(setting, None)]
-            if different.get("balance") == (AUTO_BALANCE, STORED_AUTO_BALANCE):
-                del different["balance"]  # scripts for 0.6.0 name its default; the command warns
-            if different:
-                refuse_differences(spec, different, running=True)
+            changes = _changes_while_running(load_spec(directory), settings_given)
         if progress is not None:
             progress("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
@@ -121,6 +115,21 @@ def up(
     report["gateway_changed"] = any(setting in changes for setting in GATEWAY_SETTINGS)
     report |= {"archive": cluster.spec.settings.archive or None, "archive_changed": "archive" in changes}
     return cluster, {**report, "started": [], "resumed": [], **changed}
+
+
+def _changes_while_running(spec: ClusterSpec, settings_given: Mapping[str, Any]) -> list[str]:
+    """Return the names of the settings that `up` must change in a running cluster.
+
+    Raises:
+        Conflict: A setting differs that cannot be changed this way.
+    """
+    different = differences(spec.settings, settings_given)
+    changes = [setting for setting in (*GATEWAY_SETTINGS, "archive") if different.pop(setting, None)]
+    if different.get("balance") == (AUTO_BALANCE, STORED_AUTO_BALANCE):
+        del different["balance"]  # scripts for 0.6.0 name its default; the command warns
+    if different:
+        refuse_differences(spec, different, running=True)
+    return changes
 
 
 def _with_archive(directory: Path, settings_given: Mapping[str, Any], data: Addresses | None) -> Mapping[str, Any]:
