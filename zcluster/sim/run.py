@@ -479,7 +479,8 @@ class Run:
             raise Violation("liveness", self._what_is_missing("replicas do not agree"))
         probes: list[Call] = []
         for client in self.clients:
-            probes += [client.ask(ask, caller, patient=True) for caller, ask in enumerate(client.work.last())]
+            for caller, ask in enumerate(client.work.last()):
+                client.probe(ask, caller, probes)
         end = world.now + LIVENESS_TIMEOUTS * self.plan.election_timeout + CLIENT_PATIENCE
         if not world.run_until(end, lambda: not any(client.busy for client in self._by_name.values())):
             raise Violation("liveness", self._what_is_missing("operations of clients do not end"))

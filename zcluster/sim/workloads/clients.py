@@ -19,7 +19,8 @@ from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.client.kv.listing import Listing
 from zcluster.client.kv.operations import take_page
 from zcluster.client.requests import AtReplica
-from zcluster.client.session import ClientSession
+from zcluster.client.session import LOST_SESSION, ClientSession
+from zcluster.errors import Unknown
 from zcluster.sim.checkers.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.workloads.lanes import SimulatedLanes
 from zcluster.sim.world import World
@@ -158,6 +159,20 @@ class SimulatedClient:
         self.pump()
         return call
 
+    def probe(self, ask: Ask, caller: int, probes: list[Call]) -> None:
+        """Begin a call that must succeed, and add it to `probes`.
+
+        A write is repeated once if it finds its session forgotten while an earlier attempt is unanswered. The outcome
+        is then rightly unknown, and a change of the leader or a slow sync can cause that without a fault.
+        """
+
+        def maybe_repeat(value: Any) -> None:
+            if isinstance(value, Unknown) and str(value) == LOST_SESSION:
+                probes[position] = self.ask(ask, caller, patient=True)
+
+        position = len(probes)
+        probes.append(self.ask(ask, caller, patient=True, then=maybe_repeat))
+
     def caller_id(self, caller: int) -> int:
         """Return the number that one of this client's callers has in the history."""
         return self._number * CALLERS_MAX + caller
@@ -218,7 +233,7 @@ class SimulatedClient:
     def replied(self, replica: ReplicaId, head: bytes, body: bytes) -> None:
         """Pass a reply that the network has delivered to the session."""
         kind, request = wire.HEAD.unpack(head)
-        if self._lanes.maybe_take_reply(kind, request, body):
+        if self._lanes.maybe_take_reply(replica, kind, request, body):
             return
         self.session.received(replica, kind, request, body, self._world.now)
         self.pump()

@@ -53,6 +53,7 @@ class SimulatedLanes:
         self._random = world.random(label)
         self._is_used = self._random.random() < BLOCKING_SHARE
         self._waiting: dict[int, _Waiting] = {}  # by request number
+        self._adopted: dict[int, int] = {}  # request number -> the session's number for that attempt
         self._request = FIRST_REQUEST
 
     def maybe_send(
@@ -82,14 +83,17 @@ class SimulatedLanes:
         self._world.after(wait, self._hand_over, self._request)
         return True
 
-    def maybe_take_reply(self, kind: int, request: int, body: bytes) -> bool:
-        """Take a reply if it is for a lane. One that comes after the adoption is lost."""
+    def maybe_take_reply(self, replica: ReplicaId, kind: int, request: int, body: bytes) -> bool:
+        """Take a reply if it is for a lane. The session gets one that comes after the adoption."""
         if not FIRST_REQUEST < request <= self._request:
             return False
         waiting = self._waiting.get(request)
         if waiting is not None:
             waiting.attempt.reply = wire.pack_head(kind, request) + body
             self._hand_over(request)
+        elif request in self._adopted:
+            self._session.received(replica, kind, self._adopted.pop(request), body, self._world.now)
+            self._pump()
         return True
 
     def _hand_over(self, request: int) -> None:
@@ -97,5 +101,7 @@ class SimulatedLanes:
         if waiting is None:
             return
         attempt, token, deadline, is_pipeline = waiting
-        self._session.adopt(attempt, token, deadline, self._world.now, is_pipeline=is_pipeline)
+        number = self._session.adopt(attempt, token, deadline, self._world.now, is_pipeline=is_pipeline)
+        if not attempt.reply:
+            self._adopted[request] = number
         self._pump()
