@@ -70,10 +70,10 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         WrongType,
     )
     from zcluster.executor import Executor
-    from zcluster.jobs.client import Job
-    from zcluster.jobs.definition import job
-    from zcluster.jobs.direct import current_job
-    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.client.blocking import Job
+    from zcluster.jobs.model.definition import job
+    from zcluster.jobs.model.info import JobInfo
+    from zcluster.jobs.workflow.direct import current_job
     from zcluster.lazy import LazyClient
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
@@ -166,8 +166,8 @@ _MODULES = {
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.executor",
-    "Job": "zcluster.jobs.client",
-    "JobInfo": "zcluster.jobs.info",
+    "Job": "zcluster.jobs.client.blocking",
+    "JobInfo": "zcluster.jobs.model.info",
     "Lease": "zcluster.client.kv.lease",
     "LazyClient": "zcluster.lazy",
     "LocalCluster": "zcluster.admin.local",
@@ -181,9 +181,9 @@ _MODULES = {
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "consumer": "zcluster.apps.consumers",
-    "current_job": "zcluster.jobs.direct",
+    "current_job": "zcluster.jobs.workflow.direct",
     "gateway": "zcluster.gateway",
-    "job": "zcluster.jobs.definition",
+    "job": "zcluster.jobs.model.definition",
     "lines": "zcluster.mapreduce.lines",
     "moving": "zcluster.moving",
     "objects": "zcluster.objects",

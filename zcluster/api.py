@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
     from zcluster.coordination.services_aio import AsyncRegistration, AsyncServices
-    from zcluster.jobs.aio import AsyncJobs
-    from zcluster.jobs.client import Jobs
+    from zcluster.jobs.client.aio import AsyncJobs
+    from zcluster.jobs.client.blocking import Jobs
     from zcluster.mapreduce.result import MapReduceResult
     from zcluster.services.backend import ServiceBackend
     from zcluster.services.handle import ServiceHandle
@@ -847,14 +847,14 @@ def new_client(spec: ClusterSpec) -> Client:
 
 @cache  # `client.jobs` is evaluated for each enqueue, and an import statement is slow even when the module is loaded
 def _jobs_type() -> type[Jobs]:
-    from zcluster.jobs.client import Jobs
+    from zcluster.jobs.client.blocking import Jobs
 
     return Jobs
 
 
 @cache
 def _async_jobs_type() -> type[AsyncJobs]:
-    from zcluster.jobs.aio import AsyncJobs
+    from zcluster.jobs.client.aio import AsyncJobs
 
     return AsyncJobs
 

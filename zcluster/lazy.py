@@ -17,7 +17,7 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     from zcluster.adapters.systems import Systems
     from zcluster.client.kv.blocking import KV
-    from zcluster.jobs.client import Jobs
+    from zcluster.jobs.client.blocking import Jobs
     from zcluster.tasks.client.pool import TaskPool
 
 _HOME_VARIABLE: Final = "ZCLUSTER_HOME"

@@ -16,7 +16,7 @@ import pytest
 import zcluster
 from tests.adapters.promises import JOBS, fresh, promise
 from tests.polling import until
-from zcluster.jobs.runner import JobRunner
+from zcluster.jobs.runner.job_runner import JobRunner
 
 PATIENCE_S = 120
 

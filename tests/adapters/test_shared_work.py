@@ -22,10 +22,10 @@ from tests.adapters.job_promises import PATIENCE_S
 from tests.adapters.nats_servers import NatsServers
 from tests.polling import until
 from zcluster.admin import lifecycle
-from zcluster.jobs import loop, outages
-from zcluster.jobs.arrival import list_by_arrival
-from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, encode
-from zcluster.jobs.request import CLOCK
+from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, encode
+from zcluster.jobs.model.request import CLOCK
+from zcluster.jobs.runner import loop, outages
+from zcluster.jobs.runner.arrival import list_by_arrival
 from zcluster.system.shared_data import RESTORE_KEY, Addresses
 
 MISSING = missing("etcd") or missing("nats")

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tests.protocols.shapes import Shape, is_within
 from zcluster.actors import connection
 from zcluster.base import wire
-from zcluster.jobs import records
+from zcluster.jobs.model import records
 from zcluster.tasks import protocol
 
 
@@ -52,7 +52,7 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in zcluster/actors/hosting/kept.py",
         pickled=_paths(
             "actors adapters.shared adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
-            "jobs.host jobs.transitions mapreduce services shipping streams.groups.member.Options tasks"
+            "jobs.host jobs.model.transitions mapreduce services shipping streams.groups.member.Options tasks"
         ),
         whole=_paths(
             "tasks.interrupt.Interrupted tasks.protocol tasks.queries mapreduce.codec.Codec "
@@ -72,10 +72,10 @@ PROTOCOLS = (
     Protocol(
         "jobs",
         records.FORMAT,
-        "raise FORMAT in zcluster/jobs/records.py, and go on reading the older formats",
+        "raise FORMAT in zcluster/jobs/model/records.py, and go on reading the older formats",
         pickled=_paths("jobs.replay"),
         encoded=_paths("jobs"),
-        whole=_paths("jobs.records"),
+        whole=_paths("jobs.model.records"),
     ),
     Protocol(
         "cluster",
@@ -91,8 +91,9 @@ LOCAL = _paths(
     actors.backend actors.cycles actors.items actors.lifetime actors.link actors.server
     actors.stacks actors.unseen
     apps.application apps.consumer_part apps.parts
-    jobs.backlog jobs.calls jobs.info jobs.request jobs.workload jobs.transitions.Policy jobs.transitions.Version
-    jobs.transitions.Write jobs.adoption jobs.neighbours jobs.scout jobs.search apps.pace coordination.trend
+    jobs.model.backlog jobs.calls.single_job jobs.model.info jobs.model.request jobs.runner.workload
+    jobs.model.transitions.Policy jobs.model.transitions.Version jobs.model.transitions.Write jobs.runner.adoption
+    jobs.runner.neighbours jobs.runner.scout jobs.calls.search apps.pace coordination.trend
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run
     services.batching.Result services.batching.batching_of services.overview services.release services.routing
     services.error_log services.figures services.scaling services.annotations services.upload_paths

@@ -17,7 +17,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.base.problems import ChangeStep
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
-from zcluster.jobs.definition import locate_module
+from zcluster.jobs.model.definition import locate_module
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments, guests, run_files
 from zcluster.system.deployments import Deployment

@@ -34,12 +34,12 @@ from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, InvalidInput
-from zcluster.jobs import definition
-from zcluster.jobs.definition import Function
-from zcluster.jobs.launch import Fork
-from zcluster.jobs.logs import use_default_handler
+from zcluster.jobs.model import definition
+from zcluster.jobs.model.definition import Function
 from zcluster.jobs.processes import NotReady
-from zcluster.jobs.runner import require_workers
+from zcluster.jobs.runner.job_runner import require_workers
+from zcluster.jobs.runner.launch import Fork
+from zcluster.jobs.runner.logs import use_default_handler
 from zcluster.release.keeping import keep
 from zcluster.services.definition import Service
 from zcluster.shipping.setup import own_modules

@@ -46,7 +46,7 @@ from zcluster.system import process as system
 from zcluster.text.formatting import age_text
 
 if TYPE_CHECKING:
-    from zcluster.jobs.info import QueueInfo
+    from zcluster.jobs.model.info import QueueInfo
     from zcluster.services.overview import ServiceInfo
 
 LOOK_BACK: Final = 1_000

@@ -17,8 +17,8 @@ from zcluster.admin.access import Access
 from zcluster.api import Client
 from zcluster.coordination.steps import run
 from zcluster.errors import Error
-from zcluster.jobs import calls
-from zcluster.jobs.records import JOB, QueueKeys
+from zcluster.jobs.calls import single_job
+from zcluster.jobs.model.records import JOB, QueueKeys
 from zcluster.platform.clock import monotonic
 from zcluster.system import deployments
 from zcluster.system.process import Identity, Process
@@ -82,7 +82,7 @@ def _describe_task(worker: str) -> str:
     return f"{worker} is running a job or task with rerun=False"
 
 
-def _describe_job(job: calls.StoredJob) -> str:
+def _describe_job(job: single_job.StoredJob) -> str:
     return f"the job {job.id} of {job.record.function} has rerun=False"
 
 
@@ -137,16 +137,16 @@ def _wait_for_jobs(client: Client, runner: Process, functions: Collection[str], 
                 time.sleep(POLL_S)
 
 
-def _running_here(client: Client, give_up: float = math.inf) -> list[calls.StoredJob]:
+def _running_here(client: Client, give_up: float = math.inf) -> list[single_job.StoredJob]:
     """Return the running jobs, without those of the other hosts that share the store."""
-    jobs = run(client.kv, calls.select("running", None, None, None), give_up)
+    jobs = run(client.kv, single_job.select("running", None, None, None), give_up)
     if not client.spec.shares_data:
         return jobs
     elsewhere = {runner.id for queue in client.jobs.queues() for runner in queue.runners if not runner.local}
     return [job for job in jobs if job.record.runner not in elsewhere]
 
 
-def _is_under_way(client: Client, job: calls.StoredJob) -> bool:
+def _is_under_way(client: Client, job: single_job.StoredJob) -> bool:
     keys = QueueKeys(job.queue)
     if client.kv.get(keys.data(job.id, job.record).begun) is None:
         return False

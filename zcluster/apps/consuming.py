@@ -23,7 +23,8 @@ from zcluster.base.types import SECOND
 from zcluster.coordination.steps import is_outage, run
 from zcluster.databases.connections import connection_care, keep_sessions
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
-from zcluster.jobs import event_loop, hooks, host, stacks
+from zcluster.jobs import hooks, host
+from zcluster.jobs.workflow import event_loop, stacks
 from zcluster.platform import peers
 from zcluster.platform.clock import monotonic_ns
 from zcluster.streams.groups import admin

@@ -9,10 +9,11 @@ from typing import Any
 from zcluster.apps import parts
 from zcluster.apps.parts import Declaration, Kind
 from zcluster.errors import Conflict, InvalidInput
-from zcluster.jobs import definition, hooks
-from zcluster.jobs.definition import Function
-from zcluster.jobs.records import HOOK_PREFIX
-from zcluster.jobs.runner import Code
+from zcluster.jobs import hooks
+from zcluster.jobs.model import definition
+from zcluster.jobs.model.definition import Function
+from zcluster.jobs.model.records import HOOK_PREFIX
+from zcluster.jobs.runner.job_runner import Code
 from zcluster.system.deployments import Declared
 
 

@@ -86,7 +86,7 @@ def call(
 
 def _wrapped(argument: Any) -> Any:
     """Wrap a string in a `ShellArgument`, since its parameter may be a date or a path. Other values already are."""
-    from zcluster.jobs.shell_arguments import ShellArgument
+    from zcluster.jobs.model.shell_arguments import ShellArgument
 
     return ShellArgument(argument, argument) if isinstance(argument, str) else argument
 

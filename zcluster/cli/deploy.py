@@ -296,7 +296,7 @@ def _run_in_foreground(
     from zcluster.apps.application import Application
     from zcluster.cli.run import choose_cluster
     from zcluster.errors import Error, InvalidInput
-    from zcluster.jobs.runner import START_S
+    from zcluster.jobs.runner.job_runner import START_S
 
     _check_expansion(env_file, expand_env)
     environment = JobEnvironment(may_exec=app.owns_process)

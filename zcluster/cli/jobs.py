@@ -46,9 +46,9 @@ from zcluster.text.formatting import count_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo, QueueInfo, StepInfo
-    from zcluster.jobs.records import State
+    from zcluster.jobs.client.blocking import Job
+    from zcluster.jobs.model.info import JobInfo, QueueInfo, StepInfo
+    from zcluster.jobs.model.records import State
     from zcluster.status.replies import JobRunner
 
 
@@ -427,7 +427,7 @@ def retry(
 
     A workflow does not repeat its stored steps, and retries the children that have made it fail.
     """
-    from zcluster.jobs.bulk import children_first
+    from zcluster.jobs.calls.bulk import children_first
 
     if every == bool(ids):
         raise click.UsageError("give the ids of jobs, or --all")

@@ -18,7 +18,7 @@ from zcluster.text.formatting import age_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.records import State
+    from zcluster.jobs.model.records import State
 
 queue_option = click.option("--queue", metavar="NAME", help="Look only in this queue.")
 function_option = click.option("--function", metavar="NAME", help="Only the jobs of this function, such as shop:send.")
@@ -54,7 +54,7 @@ def parse_call(arguments: Sequence[str], keywords: Sequence[str]) -> tuple[list[
 def _parse_one(text: str) -> Any:
     """Parse an argument as JSON. A value that is not a string is wrapped together with the text that was typed."""
     from zcluster.cli.submit import parse_argument
-    from zcluster.jobs.shell_arguments import ShellArgument
+    from zcluster.jobs.model.shell_arguments import ShellArgument
 
     value = parse_argument(text)
     if isinstance(value, str):
@@ -64,7 +64,7 @@ def _parse_one(text: str) -> Any:
 
 def why_unserved(app: App, client: Client, queue: str, function: str) -> str:
     """Say why no job runner of the queue takes the function's jobs, or return "" if one does."""
-    from zcluster.jobs.overview import start_of
+    from zcluster.jobs.calls.overview import start_of
     from zcluster.system import module_starts
 
     start = start_of(function, module_starts.read(client.systems.directory))

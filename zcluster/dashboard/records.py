@@ -18,9 +18,9 @@ from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import plural, shorten
 
 if TYPE_CHECKING:
-    from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo, StepInfo
-    from zcluster.jobs.search import Order
+    from zcluster.jobs.calls.search import Order
+    from zcluster.jobs.client.blocking import Job
+    from zcluster.jobs.model.info import JobInfo, StepInfo
 
 JOBS_LISTED: Final = 20
 ORDERS: Final[Mapping[str, Order]] = {"waiting": "oldest", "running": "oldest", "failed": "latest"}

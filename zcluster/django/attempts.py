@@ -30,15 +30,15 @@ from zcluster.django.results import (
     worker_ids,
 )
 from zcluster.errors import OverMemory, TaskTimeout, WorkerDied
-from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.direct import current_job
-from zcluster.jobs.info import JobInfo, seconds
-from zcluster.jobs.logs import stored_exception
-from zcluster.jobs.records import INLINE_BYTES_MAX
+from zcluster.jobs.model.definition import JobSpec
+from zcluster.jobs.model.info import JobInfo, seconds
+from zcluster.jobs.model.records import INLINE_BYTES_MAX
+from zcluster.jobs.model.transitions import Raised, is_final
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.transitions import Raised, is_final
-from zcluster.jobs.uncommitted import WaitInTransaction
+from zcluster.jobs.runner.logs import stored_exception
 from zcluster.jobs.values import PLAIN
+from zcluster.jobs.workflow.direct import current_job
+from zcluster.jobs.workflow.uncommitted import WaitInTransaction
 from zcluster.tasks import interrupt
 
 STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied, WaitInTransaction)))

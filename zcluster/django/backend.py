@@ -18,14 +18,14 @@ from django.utils.module_loading import import_string
 
 from zcluster.django.results import as_json, job_name, metadata_of, new_result, result_of, time_of, update
 from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
-from zcluster.jobs.children import ChildCall
-from zcluster.jobs.client import Jobs
-from zcluster.jobs.django_tasks import PATH
-from zcluster.jobs.info import JobInfo
+from zcluster.jobs.client.blocking import Jobs
+from zcluster.jobs.model.django_tasks import PATH
+from zcluster.jobs.model.info import JobInfo
+from zcluster.jobs.model.records import encode
+from zcluster.jobs.model.request import Options
 from zcluster.jobs.options import checked_queue
-from zcluster.jobs.records import encode
-from zcluster.jobs.request import Options
 from zcluster.jobs.values import decode_plain
+from zcluster.jobs.workflow.children import ChildCall
 from zcluster.lazy import LazyClient
 
 OPTIONS: Final = ("CLUSTER",)

@@ -19,9 +19,9 @@ from django.tasks.base import TaskError
 from django.utils.json import normalize_json
 
 from zcluster.errors import JobCancelled
-from zcluster.jobs.definition import module_name, spec_of
-from zcluster.jobs.django_tasks import PATH
-from zcluster.jobs.info import JobInfo
+from zcluster.jobs.model.definition import module_name, spec_of
+from zcluster.jobs.model.django_tasks import PATH
+from zcluster.jobs.model.info import JobInfo
 
 _STATUSES: Final = {
     "waiting": TaskResultStatus.READY,

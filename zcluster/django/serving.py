@@ -19,11 +19,11 @@ from django.utils.module_loading import module_has_submodule
 from zcluster.django.attempts import STOPS, announce_stop, run_async_task, run_task
 from zcluster.django.backend import JobsBackend
 from zcluster.django.results import job_name
-from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, defined, mark_job, spec_of
-from zcluster.jobs.failure_hooks import on_failure
-from zcluster.jobs.info import JobInfo
-from zcluster.jobs.records import HOOK_PREFIX
-from zcluster.jobs.shell_arguments import ANNOTATED_ATTRIBUTE
+from zcluster.jobs.model.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, defined, mark_job, spec_of
+from zcluster.jobs.model.info import JobInfo
+from zcluster.jobs.model.records import HOOK_PREFIX
+from zcluster.jobs.model.shell_arguments import ANNOTATED_ATTRIBUTE
+from zcluster.jobs.workflow.failure_hooks import on_failure
 
 
 def serve_tasks(module: str) -> None:

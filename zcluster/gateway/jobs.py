@@ -27,12 +27,13 @@ from zcluster.gateway.problems import Problem, invalid, public_text
 from zcluster.gateway.receipts import ReceiptSlot
 from zcluster.gateway.tokens import Rights
 from zcluster.gateway.values import Arguments, Input, check_plain, jsonable
-from zcluster.jobs import calls, django_tasks, enqueueing, records, room
-from zcluster.jobs.calls import Handle
-from zcluster.jobs.info import JobInfo
-from zcluster.jobs.overview import read
-from zcluster.jobs.records import QueueKeys, State
-from zcluster.jobs.request import NO_OPTIONS, NewJob, Options
+from zcluster.jobs.calls import enqueueing, room, single_job
+from zcluster.jobs.calls.overview import read
+from zcluster.jobs.calls.single_job import Handle
+from zcluster.jobs.model import django_tasks, records
+from zcluster.jobs.model.info import JobInfo
+from zcluster.jobs.model.records import QueueKeys, State
+from zcluster.jobs.model.request import NO_OPTIONS, NewJob, Options
 
 WAIT_S_MAX: Final = 300
 Name = Annotated[str, Meta(min_length=1, max_length=200)]
@@ -134,7 +135,7 @@ def _store(caller: Caller, job: NewJob, queue: str, chosen: Options) -> Steps[di
     """Store a job unless its id or its `unique` text is taken. The token must have the right on any job it meets."""
     keys = QueueKeys(queue)
     if chosen.replace and "jobs/*" not in caller.token.write:
-        for other in (yield from calls.select("waiting", queue, None, None)):
+        for other in (yield from single_job.select("waiting", queue, None, None)):
             if other.record.key == chosen.key and not caller.writable.allows(f"jobs/{other.record.function}"):
                 raise Problem(403, "NoPermission", "`replace` would cancel a job that this token may not write")
     while True:
@@ -165,7 +166,7 @@ async def _find(exchange: Exchange, rights: Rights, action: str) -> Handle:
     if not rights.has_any("jobs"):
         raise forbidden(action, "jobs/")
     kv = exchange.client.kv
-    queue = await run_async(kv, calls.find(job_id, exchange.query.queue))
+    queue = await run_async(kv, single_job.find(job_id, exchange.query.queue))
     function = await run_async(kv, _function_of(queue, job_id))
     if function is None:
         raise UnknownJob(f"the job {job_id!r} is no longer kept")
@@ -184,12 +185,12 @@ async def get_job(exchange: Exchange) -> Response:
     job = await _find(exchange, exchange.caller.readable, "read")
     info = None
     if exchange.query.wait:
-        deadline = calls.deadline_after(exchange.query.wait)
+        deadline = single_job.deadline_after(exchange.query.wait)
         async with exchange.waiting():
             with suppress(Timeout):
-                info = await run_async(kv, calls.wait(job, deadline), deadline)
+                info = await run_async(kv, single_job.wait(job, deadline), deadline)
     if info is None:
-        info = await run_async(kv, calls.info(job))
+        info = await run_async(kv, single_job.info(job))
     _require(exchange.caller.readable, "read", info.function)  # another job may have taken the id meanwhile
     return json_response(_public_info(info))
 
@@ -220,7 +221,7 @@ async def _change(exchange: Exchange, recipe: Callable[[Handle], Steps[bool]]) -
 
 async def cancel(exchange: Exchange) -> Response:
     """Cancel a job that waits or has failed. With `running=true`, also one that runs."""
-    return json_response(Cancelled(await _change(exchange, lambda job: calls.cancel(job, exchange.query.running))))
+    return json_response(Cancelled(await _change(exchange, lambda job: single_job.cancel(job, exchange.query.running))))
 
 
 async def send(exchange: Exchange) -> Response:
@@ -230,7 +231,7 @@ async def send(exchange: Exchange) -> Response:
     value_bytes_max = exchange.client.kv.backend.current_settings().value_bytes_max
 
     def recipe(job: Handle) -> Steps[bool]:
-        return calls.send(job, exchange.names["name"], value, exchange.query.id, value_bytes_max)
+        return single_job.send(job, exchange.names["name"], value, exchange.query.id, value_bytes_max)
 
     return json_response(Sent(await _change(exchange, recipe)))
 

@@ -24,31 +24,30 @@ from zcluster import platform, tracing
 from zcluster.base.types import SECOND
 from zcluster.databases.connections import connection_care
 from zcluster.errors import StorageError
-from zcluster.jobs import (
-    child_retries,
-    event_loop,
-    hooks,
-    logs,
-    messages,
-    outages,
-    output,
-    parameters,
-    rate,
-    records,
-    shell_arguments,
-    stacks,
-)
-from zcluster.jobs.definition import Function, hooked_jobs, required_spec
-from zcluster.jobs.exceptions import describe
+from zcluster.jobs import hooks
 from zcluster.jobs.hooks import Hooks
-from zcluster.jobs.journal import LOGGER, Ending, Halt, Journal, Replaced, Suspend, patiently
-from zcluster.jobs.presence import Presence, run_mark, runner_mark
-from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
+from zcluster.jobs.model import records, shell_arguments
+from zcluster.jobs.model.definition import Function, hooked_jobs, required_spec
+from zcluster.jobs.model.exceptions import describe
+from zcluster.jobs.model.presence import Presence, run_mark, runner_mark
+from zcluster.jobs.model.records import INLINE_BYTES_MAX, QueueKeys
+from zcluster.jobs.model.transitions import (
+    FRESH_CLAIM,
+    Deferred,
+    Lost,
+    NotStarted,
+    Outcome,
+    Raised,
+    Returned,
+    Suspended,
+)
 from zcluster.jobs.retries import RETRY_AFTER, outcome_of
-from zcluster.jobs.run import Run, current
-from zcluster.jobs.spans import note_report, run_span
-from zcluster.jobs.transitions import FRESH_CLAIM, Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.runner import logs, outages, output, rate
+from zcluster.jobs.runner.spans import note_report, run_span
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.jobs.workflow import child_retries, event_loop, parameters, receiving, stacks
+from zcluster.jobs.workflow.journal import LOGGER, Ending, Halt, Journal, Replaced, Suspend, patiently
+from zcluster.jobs.workflow.run import Run, current
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import NAME_ATTRIBUTE
 from zcluster.shipping.setup.environment import working_directory
@@ -426,7 +425,7 @@ class JobTask:
         if journal.ending is not None:
             return self._ended(journal, journal.ending)
         if journal.has_received:
-            messages.warn_of_unreceived(journal)
+            receiving.warn_of_unreceived(journal)
         if result is None:
             return Returned(NONE, journal.has_data)
         try:

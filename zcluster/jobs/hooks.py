@@ -28,12 +28,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar, get_
 
 from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.jobs import event_loop
-from zcluster.jobs.journal import Suspend
+from zcluster.jobs.workflow import event_loop
+from zcluster.jobs.workflow.journal import Suspend
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.jobs.run import Run
+    from zcluster.jobs.workflow.run import Run
 
 Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)

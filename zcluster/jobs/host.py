@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.jobs import event_loop, execute, records, stacks
+from zcluster.jobs import execute
 from zcluster.jobs.execute import JobTask, job_task
+from zcluster.jobs.model import records
+from zcluster.jobs.workflow import event_loop, stacks
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner_protocol as rp

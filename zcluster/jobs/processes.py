@@ -22,9 +22,10 @@ from typing import Final, NamedTuple
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, OverMemory, TaskTimeout, WorkerDied
-from zcluster.jobs import host, stacks
+from zcluster.jobs import host
 from zcluster.jobs.execute import has_leaked
-from zcluster.jobs.journal import LOGGER
+from zcluster.jobs.workflow import stacks
+from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform import Wakeup, peers
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import Program

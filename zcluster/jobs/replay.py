@@ -12,8 +12,8 @@ from types import MemberDescriptorType, MethodDescriptorType
 from typing import Any, Final
 
 from zcluster.coordination import values
-from zcluster.jobs.exceptions import ERROR_LENGTH_MAX, summary_of
-from zcluster.jobs.records import encode
+from zcluster.jobs.model.exceptions import ERROR_LENGTH_MAX, summary_of
+from zcluster.jobs.model.records import encode
 from zcluster.jobs.values import decode_plain
 
 PICKLE_BYTES_MAX: Final = 1 << 20

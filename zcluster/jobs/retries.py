@@ -6,10 +6,10 @@ from typing import Final
 
 from zcluster.base.types import SECOND
 from zcluster.jobs import options
-from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.exceptions import describe
+from zcluster.jobs.model.definition import JobSpec
+from zcluster.jobs.model.exceptions import describe
+from zcluster.jobs.model.transitions import Deferred, Raised
 from zcluster.jobs.options import Duration
-from zcluster.jobs.transitions import Deferred, Raised
 
 RETRY_AFTER: Final = SECOND
 """The wait of a `Retry` without `after`, if the function has no `backoff`."""

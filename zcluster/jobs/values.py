@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster.base.signatures import read_signature
 from zcluster.errors import WrongType
-from zcluster.jobs.difference import ATOMS, difference
+from zcluster.jobs.model.difference import ATOMS, difference
 from zcluster.jobs.packing import fill_defaults, pack, unpacker
 from zcluster.jobs.packing import pack_atoms as _encode
 
@@ -73,7 +73,7 @@ class Converter:
         """Decode a value that a workflow has had before, even if the checks of its class no longer pass."""
         if self.is_plain:
             return self.decode(data)
-        from zcluster.jobs import restoring
+        from zcluster.jobs.model import restoring
 
         return restoring.decode_again(self._annotation, self.decode, bytes(data))
 

@@ -37,7 +37,7 @@ from zcluster.text.escaping import escape
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
 
-    from zcluster.jobs.info import FunctionInfo
+    from zcluster.jobs.model.info import FunctionInfo
 
 ANSWER_S: Final = 1.0
 STATES: Final = ("healthy", "degraded", "no_quorum", "stopped")

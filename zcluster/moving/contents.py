@@ -26,7 +26,7 @@ from zcluster.base.owned_files import ReadFile
 from zcluster.base.wire import OP_GET_META
 from zcluster.config import Settings
 from zcluster.gateway import receipt_format
-from zcluster.jobs.messages import key_in_new_store
+from zcluster.jobs.calls.messages import key_in_new_store
 from zcluster.machines.kv.leases import OWN
 from zcluster.machines.kv.store import KvStore
 from zcluster.node.backup import from_backup

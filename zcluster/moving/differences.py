@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from zcluster.jobs import records
+from zcluster.jobs.model import records
 from zcluster.moving.contents import Contents, SavedStream
 from zcluster.streams.groups import layout
 from zcluster.streams.records import RetentionChange

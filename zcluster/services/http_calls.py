@@ -24,8 +24,8 @@ import msgspec
 from zcluster.actors.connection import AS_UPLOAD
 from zcluster.base.signatures import read_signature
 from zcluster.errors import Unpicklable
+from zcluster.jobs.model.shell_arguments import ShellArgument, item_converter
 from zcluster.jobs.packing import MARK, fill_defaults, pack_atoms
-from zcluster.jobs.shell_arguments import ShellArgument, item_converter
 from zcluster.jobs.values import PLAIN, Converter, Signature
 from zcluster.platform.clock import monotonic
 from zcluster.services.annotations import find_parameter, resolved_signature

@@ -37,8 +37,8 @@ from zcluster.base.types import SECOND
 from zcluster.config import load_spec
 from zcluster.databases.connections import connection_care, keep_sessions
 from zcluster.errors import Conflict, WrongType
-from zcluster.jobs import event_loop
-from zcluster.jobs.shell_arguments import ShellArgument, convert
+from zcluster.jobs.model.shell_arguments import ShellArgument, convert
+from zcluster.jobs.workflow import event_loop
 from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.services import gauge
 from zcluster.services.backend import PROBE, Blueprint, Meter, no_such_method

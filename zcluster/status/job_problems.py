@@ -15,7 +15,7 @@ from zcluster.system.deployments import Deployment
 from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
-    from zcluster.jobs.info import AwaitedModule, QueueInfo
+    from zcluster.jobs.model.info import AwaitedModule, QueueInfo
 
 CRASHES_MIN: Final = 3
 """A job runner that has died this often in a row soon after its start is reported."""
@@ -209,7 +209,7 @@ def _operand(text: str) -> tuple[str, ...]:
 
 def _module_of(function: str) -> str:
     """Return the module in a function's name, or a placeholder if the job was given a name of another form."""
-    from zcluster.jobs.records import HOOK_PREFIX  # a cluster without jobs needs none of their imports
+    from zcluster.jobs.model.records import HOOK_PREFIX  # a cluster without jobs needs none of their imports
 
     module, colon, _ = function.removeprefix(HOOK_PREFIX).partition(":")
     if colon and all(part.isidentifier() for part in module.split(".")):

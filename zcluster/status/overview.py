@@ -18,8 +18,8 @@ from zcluster.text.formatting import duration_text, size_text, span_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.info import FunctionInfo, JobInfo, QueueInfo, StepInfo, StoredScheduleInfo
-    from zcluster.jobs.records import State
+    from zcluster.jobs.model.info import FunctionInfo, JobInfo, QueueInfo, StepInfo, StoredScheduleInfo
+    from zcluster.jobs.model.records import State
     from zcluster.services.overview import ServiceInfo
     from zcluster.streams.records import StreamInfo
 

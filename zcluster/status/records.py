@@ -16,7 +16,7 @@ from zcluster.status.shared_data import SharedData
 from zcluster.system.deployments import Deployment
 
 if TYPE_CHECKING:
-    from zcluster.jobs.info import QueueInfo
+    from zcluster.jobs.model.info import QueueInfo
     from zcluster.services.records import LastError
     from zcluster.streams.groups.info import GroupInfo
     from zcluster.streams.records import StreamInfo

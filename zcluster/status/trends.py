@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from zcluster.coordination.trend import Reading, Trend
-from zcluster.jobs.overview import reading_of
+from zcluster.jobs.calls.overview import reading_of
 from zcluster.status import overview
 from zcluster.streams.groups import lag
 from zcluster.text.formatting import age_text

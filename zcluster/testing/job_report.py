@@ -13,7 +13,7 @@ from zcluster.text.formatting import shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.model.info import JobInfo
 
 JOBS_SHOWN: Final = 10
 VALUE_CHARACTERS_MAX: Final = 300

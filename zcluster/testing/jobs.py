@@ -12,10 +12,10 @@ from zcluster.apps.contents import Contents, find_declarations
 from zcluster.apps.parts import Declaration, declaration_of
 from zcluster.base.internals import HidesInternals
 from zcluster.errors import InvalidInput
-from zcluster.jobs import definition
-from zcluster.jobs.client import Job
-from zcluster.jobs.info import JobInfo
-from zcluster.jobs.runner import JobRunner
+from zcluster.jobs.client.blocking import Job
+from zcluster.jobs.model import definition
+from zcluster.jobs.model.info import JobInfo
+from zcluster.jobs.runner.job_runner import JobRunner
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.consumers import ConsumersUnderTest
 from zcluster.testing.job_report import describe_jobs, jobs_text

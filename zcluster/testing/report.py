@@ -15,7 +15,7 @@ from zcluster.checker.verdict import Verdict, describe, quoted
 from zcluster.cli.events import sentence, who
 from zcluster.cli.logs import Line, log_files, recent
 from zcluster.events import Event
-from zcluster.jobs.records import ROOT as JOBS_ROOT
+from zcluster.jobs.model.records import ROOT as JOBS_ROOT
 from zcluster.testing.job_report import jobs_text
 from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text

@@ -16,7 +16,7 @@ from zcluster.admin.deploy import deploy
 from zcluster.api import Client
 from zcluster.errors import Timeout
 from zcluster.gateway import services as gateway_services
-from zcluster.jobs import overview
+from zcluster.jobs.calls import overview
 from zcluster.status import trends
 from zcluster.system import module_starts
 

@@ -15,7 +15,7 @@ from tests.depth import PACE_S
 from tests.polling import until
 from zcluster.archive.history import Moment
 from zcluster.archive.replay import replayed
-from zcluster.jobs.records import JOB
+from zcluster.jobs.model.records import JOB
 from zcluster.moving.contents import SavedStream
 from zcluster.streams.service import Streams
 

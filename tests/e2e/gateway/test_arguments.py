@@ -22,7 +22,7 @@ from tests.e2e.gateway.nginx import MANUAL
 from tests.polling import until
 from zcluster.admin.deploy import deploy
 from zcluster.gateway import app
-from zcluster.jobs.shell_arguments import ShellArgument
+from zcluster.jobs.model.shell_arguments import ShellArgument
 
 pytestmark = needs_gateway
 LIMIT = 5 << 20

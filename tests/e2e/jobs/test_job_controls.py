@@ -18,7 +18,9 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
-from zcluster.jobs import IdTaken, Retry, bulk, definition, records, room
+from zcluster.jobs import IdTaken, Retry
+from zcluster.jobs.calls import bulk, room
+from zcluster.jobs.model import definition, records
 
 WAIT_S = 60
 

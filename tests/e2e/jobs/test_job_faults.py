@@ -22,7 +22,7 @@ from tests.e2e.jobs.shop import notes
 from tests.polling import Polling, until
 from zcluster import platform
 from zcluster.admin.cluster import ProcessHandle
-from zcluster.jobs.records import JOB, QueueKeys
+from zcluster.jobs.model.records import JOB, QueueKeys
 from zcluster.system.process import find_processes
 from zcluster.tasks.running import read_record
 
@@ -30,8 +30,8 @@ ROOT = Path(__file__).parents[3]
 WAIT_S = 120
 WATCHED = "tests.e2e.jobs.watched"
 RUNNER = """
-import sys, zcluster, zcluster.jobs.loop
-zcluster.jobs.loop.LEASE_S = float(sys.argv[2])
+import sys, zcluster, zcluster.jobs.runner.loop
+zcluster.jobs.runner.loop.LEASE_S = float(sys.argv[2])
 zcluster.connect(sys.argv[1]).jobs.run(sys.argv[3]).wait()
 """
 
@@ -131,7 +131,7 @@ def test_a_job_without_rerun_starts_at_most_once(client: zcluster.Client, tmp_pa
 
 
 def test_a_job_that_holds_the_interpreter_for_many_leases_runs_once(client, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("zcluster.jobs.loop.LEASE_S", 0.4)
+    monkeypatch.setattr("zcluster.jobs.runner.loop.LEASE_S", 0.4)
     with client.jobs.run(shop):
         assert client.jobs.enqueue(shop.hog, tmp_path, 2).wait(WAIT_S).attempt == 1
     assert notes(tmp_path) == ["hog"]
@@ -250,8 +250,8 @@ def test_a_job_behind_other_work_is_waiting(client: zcluster.Client, tmp_path: P
 
 
 def test_history_gives_way_to_new_jobs_and_failed_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.jobs.sweeper.SPARED", 0)
-    monkeypatch.setattr("zcluster.jobs.room.GAUGE_S", 0.05)
+    monkeypatch.setattr("zcluster.jobs.runner.sweeper.SPARED", 0)
+    monkeypatch.setattr("zcluster.jobs.calls.room.GAUGE_S", 0.05)
     page = bytes(100_000)
     with zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20) as cluster, cluster.connect() as client:
         for number in range(25):  # without a job runner

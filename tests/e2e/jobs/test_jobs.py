@@ -19,8 +19,9 @@ import zcluster
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import Order, notes
 from tests.polling import until
-from zcluster.jobs import calls, definition, enqueueing, overview
-from zcluster.jobs.runner import JobRunner
+from zcluster.jobs.calls import enqueueing, overview, single_job
+from zcluster.jobs.model import definition
+from zcluster.jobs.runner.job_runner import JobRunner
 
 WAIT_S = 60
 
@@ -348,7 +349,7 @@ def test_a_forked_server_worker_can_enqueue_and_stop_its_parents_job_runner(clie
 
 
 def test_a_limited_list_has_the_oldest_jobs_whatever_their_ids(client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "PAGE", 2)
+    monkeypatch.setattr(single_job, "PAGE", 2)
     for job_id in "fbeadc":
         client.jobs.options(id=job_id, queue="listed").enqueue(shop.echo)
     assert [job.id for job in client.jobs.list(queue="listed", limit=2)] == ["f", "b"]

@@ -25,11 +25,11 @@ from zcluster import platform
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
-from zcluster.jobs import records
-from zcluster.jobs.client import Job
+from zcluster.jobs.client.blocking import Job
 from zcluster.jobs.execute import decode_report, execute
-from zcluster.jobs.info import JobInfo
-from zcluster.jobs.presence import Presence, runner_mark
+from zcluster.jobs.model import records
+from zcluster.jobs.model.info import JobInfo
+from zcluster.jobs.model.presence import Presence, runner_mark
 from zcluster.jobs.values import NO_ARGUMENTS
 
 pytestmark = pytest.mark.slow

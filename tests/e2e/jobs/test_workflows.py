@@ -13,8 +13,8 @@ import zcluster
 from tests.e2e.cli.commands import z_json
 from tests.e2e.jobs import flows
 from tests.polling import until
-from zcluster.jobs import records
-from zcluster.jobs.runner import JobRunner
+from zcluster.jobs.model import records
+from zcluster.jobs.runner.job_runner import JobRunner
 
 WAIT_S = 60
 DESCRIBE = "tests.e2e.jobs.flows:describe"

@@ -18,7 +18,7 @@ from tests.unit.groups import memory
 from zcluster.apps import consuming
 from zcluster.apps.parts import declaration_of
 from zcluster.base import wire
-from zcluster.jobs import event_loop
+from zcluster.jobs.workflow import event_loop
 from zcluster.streams.groups import blame, member, partition
 
 REQUESTS_MAX = 2_000

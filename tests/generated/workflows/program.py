@@ -15,7 +15,7 @@ import anyio
 
 import zcluster
 from tests.generated.workflows.trees import Node
-from zcluster.jobs.journal import Suspend
+from zcluster.jobs.workflow.journal import Suspend
 
 
 class Declined(Exception):

@@ -20,9 +20,12 @@ from tests.generated.workflows.oracle import Note
 from tests.unit.coordination.memory import Client, Store
 from zcluster.base import wire
 from zcluster.coordination import steps
-from zcluster.jobs import event_loop, execute, messages, records, request, transitions
-from zcluster.jobs.run import current
+from zcluster.jobs import execute
+from zcluster.jobs.calls import messages
+from zcluster.jobs.model import records, request, transitions
 from zcluster.jobs.values import decode_plain
+from zcluster.jobs.workflow import event_loop
+from zcluster.jobs.workflow.run import current
 
 KEYS = records.QueueKeys("default")
 POLICY = transitions.Policy(keep=10**18)

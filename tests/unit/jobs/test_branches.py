@@ -22,8 +22,9 @@ import pytest
 import zcluster
 from tests.generated.workflows.simulation import Life
 from zcluster import current_job
-from zcluster.jobs import Retry, event_loop
-from zcluster.jobs.definition import required_spec
+from zcluster.jobs import Retry
+from zcluster.jobs.model.definition import required_spec
+from zcluster.jobs.workflow import event_loop
 
 DAY = 86_400
 effects: list[str] = []

@@ -9,7 +9,7 @@ import pytest
 
 from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput
-from zcluster.jobs.schedule import cron_schedule
+from zcluster.jobs.model.schedule import cron_schedule
 
 CHANGES = [
     ("Europe/Berlin", "2027-03-28"),

@@ -11,8 +11,8 @@ import pytest
 
 import zcluster
 from zcluster.base.types import SECOND
-from zcluster.jobs.definition import find_jobs, load_module, spec_of
-from zcluster.jobs.request import Options
+from zcluster.jobs.model.definition import find_jobs, load_module, spec_of
+from zcluster.jobs.model.request import Options
 
 
 def new_function():

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from zcluster.jobs import hooks
-from zcluster.jobs.journal import Replaced, Suspend
+from zcluster.jobs.workflow.journal import Replaced, Suspend
 
 
 @pytest.mark.parametrize("is_async", [False, True])

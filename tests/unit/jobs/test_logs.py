@@ -12,12 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 import zcluster
-from zcluster.jobs import logs, records
-from zcluster.jobs.exceptions import describe
-from zcluster.jobs.journal import Journal
-from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys
-from zcluster.jobs.run import Run, current
-from zcluster.jobs.transitions import Lost, Outcome, Raised, Write
+from zcluster.jobs.model import records
+from zcluster.jobs.model.exceptions import describe
+from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys
+from zcluster.jobs.model.transitions import Lost, Outcome, Raised, Write
+from zcluster.jobs.runner import logs
+from zcluster.jobs.workflow.journal import Journal
+from zcluster.jobs.workflow.run import Run, current
 from zcluster.tasks.interrupt import Interrupted
 
 KEYS = QueueKeys("mail")

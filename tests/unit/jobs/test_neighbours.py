@@ -8,13 +8,13 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.jobs.world import DAY, START, Transaction
-from zcluster.jobs import records
-from zcluster.jobs.board import Board
-from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.neighbours import Neighbours
-from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord
-from zcluster.jobs.scheduler import Deployed, Scheduler
-from zcluster.jobs.transitions import Returned, add_write
+from zcluster.jobs.model import records
+from zcluster.jobs.model.definition import JobSpec
+from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, RunnerRecord
+from zcluster.jobs.model.transitions import Returned, add_write
+from zcluster.jobs.runner.board import Board
+from zcluster.jobs.runner.neighbours import Neighbours
+from zcluster.jobs.runner.scheduler import Deployed, Scheduler
 
 SPEC = JobSpec("f", "home", concurrency=2)
 QUEUES = ("home", "urgent", "old")

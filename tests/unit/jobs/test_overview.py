@@ -13,9 +13,9 @@ from zcluster.base.histogram import TASKS_MS, Histogram
 from zcluster.base.problems import text
 from zcluster.base.types import SECOND
 from zcluster.cli.top import job_table
-from zcluster.jobs import overview as reading
-from zcluster.jobs import records
-from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
+from zcluster.jobs.calls import overview as reading
+from zcluster.jobs.model import records
+from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
 from zcluster.metrics import collect
 from zcluster.status import overview
 from zcluster.status.judge import explain_deployments

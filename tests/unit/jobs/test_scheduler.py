@@ -10,10 +10,10 @@ import pytest
 
 from tests.unit.jobs.world import ATTEMPTS_MAX, KEYS, START, World, function
 from zcluster.base.types import SECOND
-from zcluster.jobs import backlog, records
-from zcluster.jobs.records import Parent, Wait
-from zcluster.jobs.schedule import Schedule, cron_schedule
-from zcluster.jobs.transitions import Lost, NotStarted, Raised, Returned, Suspended
+from zcluster.jobs.model import backlog, records
+from zcluster.jobs.model.records import Parent, Wait
+from zcluster.jobs.model.schedule import Schedule, cron_schedule
+from zcluster.jobs.model.transitions import Lost, NotStarted, Raised, Returned, Suspended
 
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 BERLIN = ZoneInfo("Europe/Berlin")

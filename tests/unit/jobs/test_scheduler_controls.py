@@ -10,12 +10,13 @@ import pytest
 import zcluster
 from tests.unit.jobs.world import ATTEMPTS_MAX, DAY, HOOK, KEYS, World, function
 from zcluster.base.types import SECOND
-from zcluster.jobs import Abort, Retry, on_failure, records
-from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.records import AttemptRecord, Parent, SummaryRecord, Wait
+from zcluster.jobs import Abort, Retry, on_failure
+from zcluster.jobs.model import records
+from zcluster.jobs.model.definition import JobSpec
+from zcluster.jobs.model.records import AttemptRecord, Parent, SummaryRecord, Wait
+from zcluster.jobs.model.schedule import Schedule
+from zcluster.jobs.model.transitions import Deferred, Lost, NotStarted, Raised, Returned, Suspended
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.transitions import Deferred, Lost, NotStarted, Raised, Returned, Suspended
 
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 MINUTE = 60 * SECOND

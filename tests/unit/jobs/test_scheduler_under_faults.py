@@ -9,9 +9,9 @@ import pytest
 from tests.depth import SEED, deep
 from tests.unit.jobs.world import DAY, HOOK, KEYS, Process, Runner, Transaction, World, function
 from zcluster.base.types import SECOND
-from zcluster.jobs.records import Parent, Wait
-from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.transitions import Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.model.records import Parent, Wait
+from zcluster.jobs.model.schedule import Schedule
+from zcluster.jobs.model.transitions import Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 
 MS = SECOND // 1000
 FUNCTIONS = {

@@ -12,8 +12,8 @@ import pytest
 
 from tests.unit.jobs.world import KEYS, Process, Runner, World, function
 from zcluster.base.types import MS, SECOND
-from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX
-from zcluster.jobs.transitions import Lost, NotStarted, Returned
+from zcluster.jobs.model.records import ADAPTER_OPERATIONS_MAX
+from zcluster.jobs.model.transitions import Lost, NotStarted, Returned
 from zcluster.tasks.interrupt import GRACE_NS
 
 

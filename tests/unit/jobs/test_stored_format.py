@@ -10,8 +10,9 @@ import pytest
 from tests.unit.jobs.world import KEYS, World, function
 from zcluster.coordination.steps import run
 from zcluster.errors import FormatTooNew, StorageError
-from zcluster.jobs import calls, controls, declarations, overview, records
-from zcluster.jobs.calls import Handle
+from zcluster.jobs.calls import controls, declarations, overview, single_job
+from zcluster.jobs.calls.single_job import Handle
+from zcluster.jobs.model import records
 
 
 def load(name: str) -> dict[str, bytes]:
@@ -36,7 +37,7 @@ class SampleStore:
 
 
 def info(job_id: str):
-    return run(SampleStore(), calls.info(Handle("default", job_id, "")))
+    return run(SampleStore(), single_job.info(Handle("default", job_id, "")))
 
 
 def test_the_jobs_of_format_1_open() -> None:
@@ -79,7 +80,7 @@ def test_the_waiting_jobs_of_format_1_finish_even_in_a_full_store() -> None:
 
 def test_the_controls_of_format_1_open() -> None:
     store, keys = SampleStore(CONTROLS), records.QueueKeys("default")
-    failed = run(store, calls.info(Handle("default", "failed", "")))
+    failed = run(store, single_job.info(Handle("default", "failed", "")))
     assert (failed.args, [one.error for one in failed.attempts]) == ([], ["ValueError: no"] * 2)
     assert records.JOB.read("", CONTROLS[keys.jobs + "failed"]).keep_failed == 10**18
     waiting = records.JOB.read("", CONTROLS[keys.jobs + "n"])
@@ -101,7 +102,7 @@ def test_the_declarations_of_format_1_open() -> None:
     assert not run(store, declarations.placed_by_others("mail", ["south_app"]))
     early = records.JOB.read("", sample[keys.jobs + "early"])
     assert (early.adoptable, early.lacks_priority, early.due_set) == (True, True, early.created)
-    assert run(store, calls.info(Handle("default", "early", ""))).args == []
+    assert run(store, single_job.info(Handle("default", "early", ""))).args == []
     assert records.STORED_SCHEDULE.read("", sample[keys.stored_schedules + "yearly"]).adoptable
     assert not records.JOB.read("", SAMPLE[keys.jobs + "waiting"]).adoptable, "its queue may have been chosen"
 

@@ -22,7 +22,7 @@ import pydantic
 import pytest
 
 from zcluster.errors import WrongType
-from zcluster.jobs.exceptions import describe
+from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.packing import MARK
 from zcluster.jobs.replay import dump_exception, load_exception
 from zcluster.jobs.values import DEPTH_MAX, NONE, UNTYPED, Converter, Signature, shown, shown_arguments, signature_of

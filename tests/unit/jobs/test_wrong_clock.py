@@ -6,9 +6,9 @@ import pytest
 
 from tests.unit.jobs.world import DAY, World, function
 from zcluster.base.types import SECOND
-from zcluster.jobs.records import Wait
-from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.transitions import Raised, Suspended
+from zcluster.jobs.model.records import Wait
+from zcluster.jobs.model.schedule import Schedule
+from zcluster.jobs.model.transitions import Raised, Suspended
 
 YEAR = 365 * DAY
 MINUTE = 60 * SECOND

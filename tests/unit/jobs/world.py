@@ -13,12 +13,21 @@ from typing import Any
 from msgspec.structs import replace
 
 from zcluster.base.types import SECOND
-from zcluster.jobs import backlog, records, transitions
-from zcluster.jobs.records import FORMAT, JobRecord, PauseRecord, QueueKeys, RunnerRecord, StoredSchedule
-from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.scheduler import Batch, Deployed, Scheduler
-from zcluster.jobs.sweeper import SPARED
-from zcluster.jobs.transitions import FRESH_CLAIM, NotStarted, Outcome, Policy, Returned, Version, Write, add_write
+from zcluster.jobs.model import backlog, records, transitions
+from zcluster.jobs.model.records import FORMAT, JobRecord, PauseRecord, QueueKeys, RunnerRecord, StoredSchedule
+from zcluster.jobs.model.schedule import Schedule
+from zcluster.jobs.model.transitions import (
+    FRESH_CLAIM,
+    NotStarted,
+    Outcome,
+    Policy,
+    Returned,
+    Version,
+    Write,
+    add_write,
+)
+from zcluster.jobs.runner.scheduler import Batch, Deployed, Scheduler
+from zcluster.jobs.runner.sweeper import SPARED
 from zcluster.jobs.values import NO_ARGUMENTS, NONE
 
 KEYS = QueueKeys("q")

@@ -12,7 +12,7 @@ import pytest
 from zcluster.cli.call import _show, _wrapped
 from zcluster.cli.jobs_controls import parse_call
 from zcluster.cli.shared.app import App
-from zcluster.jobs.shell_arguments import convert
+from zcluster.jobs.model.shell_arguments import convert
 
 
 @dataclass

@@ -24,7 +24,7 @@ from tests.depth import SEED, deep
 from tests.unit.services.annotated_calls import Colour, Order, Point, Receiver, draw, method_with, parameter
 from zcluster.actors.connection import AS_JSON, AS_UPLOAD, CallContext
 from zcluster.adapters.ray.replica import RayReplica
-from zcluster.jobs.shell_arguments import ShellArgument
+from zcluster.jobs.model.shell_arguments import ShellArgument
 from zcluster.services import validation
 from zcluster.services.backend import Blueprint
 from zcluster.services.definition import service_of

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.unit.cli.conftest import a_status
 from zcluster.base.problems import text
-from zcluster.jobs.info import QueueInfo, RunnerInfo
+from zcluster.jobs.model.info import QueueInfo, RunnerInfo
 from zcluster.status.judge import explain_deployments
 from zcluster.status.replies import JobRunner
 

@@ -1,0 +1,20 @@
+"""The client's calls, written once as steps that a thread or an event loop drives.
+
+enqueueing    storing new jobs; `declarations` has a function's options, and `room` keeps room in the store
+single_job    finding, following and changing one job; `messages` has the values of `send`
+overview      reading queues; `search` finds jobs, and `step_report` describes a workflow's steps
+bulk          changing many jobs
+controls      pauses and stored schedules
+"""
+
+from typing import TYPE_CHECKING
+
+from zcluster import _import_on_use
+
+if TYPE_CHECKING:
+    from zcluster.jobs.calls.single_job import Handle
+
+__all__ = ["Handle"]  # programs and pickles name them by this package
+
+if not TYPE_CHECKING:
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, ".single_job"))

@@ -1,0 +1,194 @@
+"""Keeping room in the store for new jobs.
+
+A job runner watches how full the store is, and its `Sweeper` lets history give way in good time. If an enqueue finds
+the store full all the same, because no job runner is alive or it has filled quickly, the client deletes history itself.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from zcluster.client.kv.backend import BaseBackend
+from zcluster.client.kv.cluster import BaseClusterBackend
+from zcluster.coordination.steps import Steps
+from zcluster.errors import Busy, Error, LimitReached, TooLarge
+from zcluster.jobs.calls.overview import listing, queue_names, read
+from zcluster.jobs.model import records, transitions
+from zcluster.jobs.model.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
+from zcluster.jobs.model.transitions import Write, add_write
+from zcluster.platform.clock import monotonic
+from zcluster.text.formatting import plural
+
+if TYPE_CHECKING:
+    from zcluster.config import ClusterSpec
+
+T = TypeVar("T")
+
+GAUGE_S: Final = 2.0
+GAUGE_IDLE_S: Final = 60.0
+"""The store is measured every GAUGE_S while jobs change, and every GAUGE_IDLE_S otherwise."""
+PAGE: Final = 2_000
+SHARE: Final = 0.1
+"""The share of the history that a client deletes before it tries its write again."""
+SLOW_SURVEY_S: Final = 1.0
+DELETIONS_MAX: Final = 40
+"""The jobs that one transaction deletes. etcd's limit on operations allows no more."""
+
+
+def operations_max(store: BaseBackend) -> int:
+    """Return the comparisons and operations that fit into a transaction. Only a cluster tells its real limit."""
+    is_cluster = isinstance(store, BaseClusterBackend)
+    return store.settings.transaction_ops_max if is_cluster else records.ADAPTER_OPERATIONS_MAX
+
+
+# -- in a job runner --------------------------------------------------------------------------------------------------
+def measure_fill(spec: ClusterSpec, changes: Callable[[], int], end: threading.Event) -> Iterator[float]:
+    """Yield the share of the quota that is in use, until `end` is set. `changes` rises whenever jobs change."""
+    changes_seen = -1
+    idle_until = 0.0
+    while not end.wait(GAUGE_S):
+        changes_before = changes_seen
+        changes_seen = changes()
+        if changes_seen != changes_before or monotonic() >= idle_until:
+            idle_until = monotonic() + GAUGE_IDLE_S
+            with suppress(Error, OSError):
+                yield _fill(spec)
+
+
+def _fill(spec: ClusterSpec) -> float:
+    """Return the share of the quota that is in use on the most up-to-date node, or 0 if no node reports a quota."""
+    from zcluster.config import load_spec
+    from zcluster.system.ask import ask_status
+
+    spec = load_spec(spec.path)
+    answers = ask_status(spec, [node.name for node in spec.nodes], timeout_s=1.0).values()
+    newest = max(answers, key=lambda status: status.get("last_applied", 0), default={})
+    if not newest.get("quota_bytes"):
+        return 0.0
+    return float(newest["store_bytes"] / newest["quota_bytes"])
+
+
+# -- in a client ------------------------------------------------------------------------------------------------------
+class _Ended(NamedTuple):
+    """A done or cancelled job. `ended` comes first, so that a heap yields the oldest job first."""
+
+    ended: int
+    queue: str
+    id: str
+    value: bytes
+    record: JobRecord
+
+
+def is_store_full(refusal: LimitReached) -> bool:
+    """Return whether a write was refused by the quota, and not by another limit."""
+    return str(refusal).startswith("the store is full")
+
+
+def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
+    """Repeat a write that the store has refused, deleting the oldest done and cancelled jobs until it fits.
+
+    Raises:
+        LimitReached: That is not enough. The message names `jobs purge` if failed jobs take room.
+    """
+    if not is_store_full(refusal):
+        raise refusal
+    history, failed = yield from _SURVEYS.run()
+    count = math.ceil(len(history) * SHARE)
+    while history:
+        yield from _delete([heapq.heappop(history) for _ in range(min(count, len(history)))])
+        try:
+            result: T = yield step
+            return result
+        except LimitReached as error:
+            refusal = error
+    if failed:
+        advice = f"It holds {plural(failed, 'failed job')}; to delete those: zcluster jobs purge failed"
+        raise LimitReached(f"{refusal}. {advice}") from None
+    raise refusal
+
+
+class _Surveys:
+    """Spaces the searches for history, so that refused writes do not list a large, full store over and over."""
+
+    def __init__(self) -> None:
+        self._not_before = 0.0
+        self._failed = 0
+
+    def run(self) -> Steps[tuple[list[_Ended], int]]:
+        """Return the result of `_survey`. Soon after a slow survey that found nothing, return no jobs instead."""
+        began = monotonic()
+        if began < self._not_before:
+            return [], self._failed
+        history, self._failed = yield from _survey()
+        took_s = monotonic() - began
+        if not history and took_s > SLOW_SURVEY_S:
+            self._not_before = began + 10 * took_s
+        return history, self._failed
+
+
+_SURVEYS: Final = _Surveys()
+
+
+def _survey() -> Steps[tuple[list[_Ended], int]]:
+    """Return a heap of the ended jobs that may be deleted for room, and the number of failed jobs."""
+    history = []
+    failed = 0
+    existing = set()
+    for queue in (yield from queue_names()):
+        keys = QueueKeys(queue)
+        after = None
+        while page := (yield from listing(keys.jobs, after, PAGE)):
+            for after, value in page.items():
+                job_id = after[len(keys.jobs) :]
+                record = records.JOB.try_read(value)
+                existing.add((queue, job_id))
+                if record is not None and record.state == "failed":
+                    failed += 1
+                elif record is not None and record.ended and not record.runner:
+                    history.append(_Ended(record.ended, queue, job_id, value, record))
+    deletable = []
+    for job in history:
+        parent = job.record.parent
+        if parent is None or (parent.queue, parent.id) not in existing:  # a parent may still need its child's result
+            deletable.append(job)
+    heapq.heapify(deletable)
+    return deletable, failed
+
+
+def _delete(jobs: Sequence[_Ended]) -> Steps[None]:
+    """Delete jobs that have not changed, and note in their queues that history was deleted early."""
+    for batch in _batches([transitions.delete(QueueKeys(job.queue), job) for job in jobs]):
+        if not (yield from _commit(batch)):  # one of them has changed, or they have too many data keys together
+            for write in batch:
+                yield from _commit([write])
+    note = records.encode(GaveWayRecord(FORMAT, time.time_ns()))
+    for queue in sorted({job.queue for job in jobs}):
+        key = QueueKeys(queue).gave_way
+        yield from _commit([Write(key, (yield from read(key)), note)])
+
+
+def _batches(writes: list[Write]) -> Iterator[list[Write]]:
+    return (writes[start : start + DELETIONS_MAX] for start in range(0, len(writes), DELETIONS_MAX))
+
+
+def _commit(writes: list[Write]) -> Steps[bool]:
+    """Commit writes. Return False if a comparison has failed, the transaction is too large, or the store is busy."""
+    try:
+        return bool((yield partial(transact, writes)))
+    except (Busy, TooLarge):
+        return False
+
+
+def transact(writes: list[Write], kv: Any, timeout: float) -> Any:
+    """Commit writes in one transaction. With `writes` bound, this is a step for a blocking or an async store."""
+    transaction = kv.transaction()
+    for write in writes:
+        add_write(transaction, write)
+    return transaction.commit(timeout)

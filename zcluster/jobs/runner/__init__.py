@@ -1,0 +1,25 @@
+"""The job runner, which claims jobs, starts their runs, and stores their outcomes.
+
+    scheduler     its decisions: what to write, start and stop. Pure, like its parts: `workload` (its own runs),
+                  `timetable` (schedules), `sweeper` (deletions) and `sharing` (hosts)
+    loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
+    job_runner    `JobRunner`, with one loop for each queue
+    scout         its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
+                  `board` keep limits and pauses across queues
+    launch        where a run goes: to a worker as a task, or to one of the job runner's own processes
+
+In a job's process, `jobs.execute` uses `rate`, `logs`, `output` (what a job has printed), `spans` and `outages`
+(failures that an absent etcd or NATS caused).
+"""
+
+from typing import TYPE_CHECKING
+
+from zcluster import _import_on_use
+
+if TYPE_CHECKING:
+    from zcluster.jobs.runner.job_runner import JobRunner
+
+__all__ = ["JobRunner"]  # programs and pickles name them by this package
+
+if not TYPE_CHECKING:
+    __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, ".job_runner"))

@@ -1,0 +1,365 @@
+"""A run's access to the store: reading the job's steps, and writing under the fence of its claim.
+
+Every write compares the job's record with the claim that started this run. So a run that was cancelled or replaced
+stores nothing: it gets `Replaced` instead. While the store is unavailable or full, a call waits for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+
+from zcluster.base.raising import drop_traceback
+from zcluster.coordination.steps import Steps, run
+from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
+from zcluster.jobs.model import records, transitions
+from zcluster.jobs.model.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
+from zcluster.jobs.model.request import CLOCK, check_size
+from zcluster.jobs.model.transitions import Version, Write, add_write
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.client.kv.transaction import Transaction
+    from zcluster.jobs.workflow.branches.timeline import Timeline
+    from zcluster.jobs.workflow.fallbacks import Fallbacks
+
+T = TypeVar("T")
+
+LOGGER: Final = logging.getLogger("zcluster.jobs")
+RETRY_S: Final = 0.2
+UNAVAILABLE: Final = (Timeout, NoQuorum, Unknown, Busy)
+DRAIN_POLL_S: Final = 0.005
+
+enclosing_step: Final[ContextVar[str]] = ContextVar("zcluster.jobs.step", default="")
+"""The name of the step whose function is being called."""
+
+
+class Suspend(BaseException):
+    """Ends a run that has to wait. It is not an `Exception`, so that `except Exception` lets it pass."""
+
+    def __init__(self, wait: Wait | None = None) -> None:
+        super().__init__("the job waits, and will run again from its beginning")
+        self.wait = wait
+
+
+class Replaced(BaseException):
+    """Ends a run whose job was cancelled, or given to another job runner."""
+
+
+class Halt(BaseException):
+    """Ends a run that cannot go on correctly. The job fails with `error`, past any handler and without retries."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+Ending = Suspend | Replaced | Halt
+ENDINGS: Final = (Suspend, Replaced, Halt)
+
+
+def patiently(call: Callable[[], T]) -> T:
+    """Repeat a call of the store, which must be safe to repeat, until the store carries it out."""
+    warned = False
+    while True:
+        try:
+            return call()
+        except UNAVAILABLE as error:
+            if not warned:
+                warned = True
+                LOGGER.warning("a job is waiting for the store: %s", error)
+        time.sleep(RETRY_S)
+
+
+def step_write(key: str, kind: str, value: bytes, began: int = 0) -> Write:
+    """Return the write that stores a StepRecord once."""
+    return Write(key, None, records.encode(StepRecord(FORMAT, kind, CLOCK.read(), value, began)))
+
+
+class Journal:
+    """The stored state of one job, as one run sees it. It connects to the store only if the run needs that.
+
+    Attributes:
+        record: the claim, decoded.
+        has_data: the job may have data keys.
+        early_kinds: the kinds of the steps and outcomes that have the form of release 0.5.0. `load` finds them.
+        ending: the exception that ends this run. It counts even if the job's function swallows it.
+        raised: the exception with which the job's function has ended.
+        final_error: an exception that a retry would only repeat.
+        failed_children: name -> queue and id, for each child whose failure this run has raised.
+        has_received: this run has called `receive`.
+        may_rerun: False once a job with `rerun=False` has begun. A fault must then not start it again.
+        timeline: orders the branches of an `async def`.
+        in_flight: the steps that have begun and are not stored yet, on any thread.
+        places: the waits that this run has come to; see `deadlines.place_of`.
+        before_wait: is called before the run is suspended.
+        fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
+    """
+
+    fallbacks: Fallbacks
+    has_data = False
+    early_kinds: frozenset[str] = frozenset()
+    has_received = False
+    may_rerun = True
+    ending: Ending | None = None
+    raised: BaseException | None = None
+    timeline: Timeline | None = None
+    before_wait: Callable[[], None] | None = None
+    final_error: Exception | None = None
+    _ended_steps: frozenset[str] = frozenset()  # those in whose functions the ending was raised
+
+    def __init__(self, keys: QueueKeys, job_id: str, claim: bytes, connect: Callable[[], Client]) -> None:
+        self.keys = keys
+        self.id = job_id
+        self.record: JobRecord = records.JOB.read(job_id, claim)
+        self.connect = connect
+        self.failed_children: dict[str, tuple[str, str]] = {}
+        self.in_flight: set[object] = set()
+        self.places: set[str] = set()
+        self._claim = claim
+
+    @cached_property
+    def data(self) -> DataKeys:
+        return self.keys.data(self.id, self.record)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+    def get(self, key: str) -> bytes | None:
+        return patiently(lambda: self.connect().kv.get(key))
+
+    def read(self, make_steps: Callable[[], Steps[T]]) -> T:
+        """Carry out steps that only read, and return their result."""
+        return patiently(lambda: run(self.connect().kv, make_steps()))
+
+    def is_replay(self) -> bool:
+        """Return whether an earlier run of this job has stored a step or has waited."""
+        record = self.record
+        if record.wait is not None:
+            return True
+        has_run = record.attempt > 1 or record.started != record.first_started
+        return has_run and bool(self.steps)
+
+    @cached_property
+    def steps(self) -> dict[str, StepRecord]:
+        """The steps of earlier runs, by name."""
+        return self._list(self.data.steps)
+
+    @cached_property
+    def outcomes(self) -> dict[str, StepRecord]:
+        """The stored facts other than steps, by name: failures of steps, results of children, and the like."""
+        return self._list(self.data.outcomes)
+
+    def load(self) -> None:
+        """Fill the cached properties, before several threads can ask for them."""
+        _ = self.steps, self.outcomes, self.epoch
+
+    def read_again(self, step: str, outcome: str) -> None:
+        """Bring a step and an outcome up to date that this run may have stored."""
+        for table, prefix, name in ((self.steps, self.data.steps, step), (self.outcomes, self.data.outcomes, outcome)):
+            if value := self.get(prefix + name):
+                table[name] = records.STEP.read(name, value)
+
+    @property
+    def _attempt_name(self) -> str:
+        record = self.record  # a retry changes one of these fields
+        deferrals = f"+{record.deferrals}" if record.deferrals else ""
+        return f"{record.queued:x} {record.failures}{deferrals}"
+
+    @cached_property
+    def epoch(self) -> str:
+        """Names the runs that share their failures and their history. A retry begins a new epoch, except after a halt.
+
+        A halt stores its epoch in the outcome "halt ATTEMPT". The next attempt claims that in "heir ATTEMPT".
+        """
+        own = self._attempt_name
+        for name, halt in list(self.outcomes.items()):
+            if halt.kind != "halt" or name == f"halt {own}":
+                continue
+            heir = name.replace("halt", "heir", 1)
+            if heir not in self.outcomes:
+                self.store_outcome(heir, "heir", own.encode())
+            if self.outcomes[heir].value == own.encode():
+                return halt.value.decode()
+        return own
+
+    def _list(self, prefix: str) -> dict[str, StepRecord]:
+        listing = patiently(lambda: self.connect().kv.list(prefix))
+        found = {}
+        for key, value in listing.items():
+            step = found[key[len(prefix) :]] = records.STEP.read(key, value)
+            if records.is_early_step(value):
+                self.early_kinds |= {step.kind}
+        return found
+
+    def check_claim(self) -> None:
+        """Raise Replaced unless the job's record is still the claim of this run."""
+        if self.get(self.keys.jobs + self.id) != self._claim:
+            self.end(Replaced())
+
+    def confirm_claim(self) -> None:
+        """Write the job's claim again before a late start, because the job may be shown as waiting meanwhile.
+
+        Raises:
+            Replaced: If it has ended or the queue is paused.
+        """
+        key, sent = self.keys.jobs + self.id, None
+
+        def attempt(write: Write) -> bool:
+            transaction = self.connect().kv.transaction()
+            add_write(transaction, transitions.unpaused(self.keys))
+            add_write(transaction, write)
+            return transaction.commit().succeeded
+
+        value: bytes | None = self._claim
+        while sent is None or value != sent.value:  # an attempt that seemed to fail may have been applied
+            record = None if value is None else records.JOB.try_read(value)
+            if value is None or record is None or (sent is not None and value == sent.expected):
+                self.end(Replaced())
+            sent = transitions.confirm(self.keys, Version(self.id, value, record), self.record, time.time_ns())
+            if sent is None:
+                self.end(Replaced())
+            value = sent.value if patiently(partial(attempt, sent)) else self.get(key)
+        assert sent.value is not None and sent.record is not None
+        self._claim, self.record = sent.value, sent.record
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+    @property
+    def value_bytes_max(self) -> int:
+        return self.connect().kv.backend.current_settings().value_bytes_max
+
+    def check_size(self, value: bytes, subject: str) -> bytes:
+        """Return the value if it fits into a step.
+
+        Raises:
+            TooLarge: The value and a step's header exceed `value_bytes_max`. `subject` begins the message.
+        """
+        check_size(value, subject, self.value_bytes_max, records.STEP_HEADER_BYTES)
+        return value
+
+    def transaction(self) -> Transaction:
+        """Return a transaction that fails unless this run still has the job."""
+        transaction = self.connect().kv.transaction()
+        self.fence(transaction)
+        return transaction
+
+    def fence(self, transaction: Transaction) -> None:
+        """Make a transaction fail unless this run still has the job."""
+        self.has_data = True
+        transaction.compare(self.keys.jobs + self.id, self._claim)
+
+    def commit(self, first: Write, *others: Write) -> bool:
+        """Write a value that no other run writes, and the `others`. Return False if their comparison fails."""
+
+        def attempt() -> bool:
+            transaction = self.transaction()
+            for write in (first, *others):
+                add_write(transaction, write)
+            return transaction.commit().succeeded
+
+        if patiently(attempt):
+            return True
+        self.check_claim()
+        stored = self.get(first.key)  # an earlier try may have been applied
+        if stored not in (None, first.value):  # the task ran twice, and the other copy was first; its value counts
+            self.end(Suspend())
+        return stored is not None
+
+    def store_outcome(self, name: str, kind: str, value: bytes, began: int = 0) -> None:
+        """Store a fact that later runs must see too, other than a finished step, and add it to `outcomes`."""
+        self.commit(step_write(self.data.outcomes + name, kind, value, began))
+        self.outcomes[name] = StepRecord(FORMAT, kind, 0, value)
+
+    def flush_history(self) -> None:
+        """Store the order of the events so far. This comes before each effect that may depend on it."""
+        if self.timeline is not None and self.timeline.turns is not None:
+            self.timeline.history.flush()
+
+    def begin_once(self) -> bool:
+        """Note that the job's function is about to be called. Return False if it has been called before."""
+        self.may_rerun = False
+        return self.get(self.data.begun) is None and self.commit(step_write(self.data.begun, "begun", b""))
+
+    def start_claim(self) -> bool:
+        """Note that the task of this claim has started. Return False if it has started before."""
+        serial, earlier = b"%d " % self.record.serial, self.get(self.data.started)
+        if earlier is not None and earlier.startswith(serial):
+            return False
+        return self.commit(
+            Write(self.data.started, earlier, b"%s%d %s" % (serial, CLOCK.read(), CLOCK.process.encode()))
+        )
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def end(self, ending: Ending) -> NoReturn:
+        """Raise the exception that ends this run, and remember it in case the job's function swallows it."""
+        if self.ending is None or not isinstance(ending, Suspend):
+            self.ending = ending
+        self._ended_steps |= {enclosing_step.get()}
+        if self.timeline is not None:
+            self.timeline.note_ending()
+        raise self.ending
+
+    def suspend(self, wait: Wait) -> NoReturn:
+        if self.before_wait is not None:
+            self.before_wait()
+        self.end(Suspend(wait))
+
+    def halt(self, error: Exception) -> NoReturn:
+        """Fail the job in such a way that a retry continues on the same path."""
+        self.flush_history()
+        name = f"halt {self._attempt_name}"
+        if name not in self.outcomes:
+            self.store_outcome(name, "halt", self.epoch.encode())
+        self.end(Halt(error))
+
+    def release(self) -> None:
+        """Let go of the run's data once its outcome is known.
+
+        The parts of a workflow refer to each other, so only the garbage collector frees them. They must not keep the
+        stored results, or the function's variables in a traceback. A thread that outlives the run reads the steps anew.
+        """
+        errors = [self.raised, self.ending, self.final_error]
+        if isinstance(self.ending, Halt):
+            errors.append(self.ending.error)
+        if self.before_wait is not None:
+            errors += self.fallbacks.handled_errors()
+        for error in errors:
+            if error is not None:
+                drop_traceback(error)
+        self.raised = None
+        vars(self).pop("steps", None)
+        vars(self).pop("outcomes", None)
+
+    def check_going(self) -> None:
+        """Raise the ending again, if the job's function has gone on. A step in flight may still make inner steps."""
+        if self.ending is None:
+            return
+        if not self.is_draining() or enclosing_step.get() in ("", *self._ended_steps):
+            self.end(self.ending)
+
+    def is_draining(self) -> bool:
+        """Return whether the run is ending, but may still store the steps that are in flight."""
+        return isinstance(self.ending, Suspend | Halt)
+
+    @contextmanager
+    def flying(self, step: object) -> Iterator[None]:
+        """Count a step as in flight. It is added before the check, so that `drain` cannot miss it."""
+        self.in_flight.add(step)
+        try:
+            self.check_going()
+            yield
+        finally:
+            self.land(step)
+
+    def land(self, step: object) -> None:
+        self.in_flight.discard(step)
+        if self.timeline is not None and not self.in_flight:
+            self.timeline.wake()
+
+    def drain(self) -> None:
+        """Wait for the steps that other threads have in flight, which the next run would otherwise repeat."""
+        while self.in_flight and self.is_draining():
+            time.sleep(DRAIN_POLL_S)

@@ -1,0 +1,207 @@
+"""One call of a step: its stored result or failure, and the storing of a new one.
+
+    step/NAME                          the result, as `values` encodes it
+    outcome/exact NAME                 a pickle of the result, if that encoding loses a type such as a tuple
+    outcome/failure EPOCH CALL NAME    the exception of the step's Nth call in a run
+
+A step that has succeeded never looks like a failed one. If its result cannot be stored or read, the job is halted.
+"""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zcluster import tracing
+from zcluster.coordination import values as pickles
+from zcluster.databases.watching import watch_writes
+from zcluster.databases.writes import Block
+from zcluster.errors import TooLarge, WrongType
+from zcluster.jobs.model import records
+from zcluster.jobs.retries import Retry
+from zcluster.jobs.values import Signature
+from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
+from zcluster.jobs.workflow.uncommitted import UncommittedSteps
+
+FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
+
+
+class Encoded(NamedTuple):
+    value: bytes
+    pickle: bytes = b""
+
+
+def encode_result(name: str, signature: Signature, result: object) -> Encoded:
+    """Encode the result of a step, or raise WrongType."""
+    what = f"the result of step {name!r}"
+    if inspect.iscoroutine(result):
+        result.close()
+        raise WrongType(f"{what} is a coroutine; pass the `async def` itself to the step, and await the step")
+    value, change = signature.result.encode_loosely(result, what)
+    if not change:
+        return Encoded(value)
+    try:
+        pickle = pickles.dump(result)
+        pickles.load(pickle)
+    except Exception:
+        raise WrongType(f"{what} would come back different: {change}") from None
+    return Encoded(value, pickle)
+
+
+@contextmanager
+def reading(journal: Journal, what: str) -> Iterator[None]:
+    """Halt the job if the block cannot decode a stored value. The workflow would take that for a failed step."""
+    try:
+        yield
+    except Exception as error:
+        unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
+        unfit.__cause__ = error
+        journal.halt(unfit)
+
+
+@cache
+def _warn_of_lost_order(function: str) -> None:
+    LOGGER.warning(
+        "%s runs steps side by side on its own threads or event loop, so the order of their ends is not stored. If it "
+        "depends on that order, a later run may take a second path. In that case put the whole race inside one step, "
+        "or make the job an `async def` and use asyncio.to_thread",
+        function,
+    )
+
+
+@dataclass(eq=False)
+class Call:
+    """One try of something that may fail: a step, a transaction, or the `result` of a child.
+
+    Attributes:
+        number: counts the calls with this name in a run, from 1.
+        used_names: the names that the run may not use again.
+        began: the time at which it was last attempted.
+    """
+
+    journal: Journal
+    name: str
+    number: int
+    used_names: set[str]
+    began: int = field(default=0, init=False)
+
+    @property
+    def failure_name(self) -> str:
+        return f"failure {self.journal.epoch} {self.number} {self.name}"
+
+    def repeat_failure(self) -> None:
+        """Raise the exception that an earlier run has stored for this call, if there is one since the last retry."""
+        stored = self.journal.outcomes.get(self.failure_name)
+        if stored is not None:
+            from zcluster.jobs.replay import load_exception
+
+            with reading(self.journal, f"the stored exception of step {self.name!r}"):
+                error = load_exception(stored.value)
+            raise error
+
+    def store_failure(self, error: Exception) -> None:
+        from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
+
+        size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - FAILURE_HEADER_BYTES
+        self.journal.flush_history()  # the step may have failed because it was cancelled
+        self.journal.store_outcome(self.failure_name, "failure", dump_exception(error, size_bytes_max), self.began)
+
+    @contextmanager
+    def attempting(self) -> Iterator[None]:
+        """Store the exception of the block, or raise the stored one. The function may then try that step again."""
+        self.began = time.time_ns()
+        token = enclosing_step.set(self.name)
+        try:
+            self.repeat_failure()
+            yield
+        except Exception as error:
+            self.used_names.discard(self.name)
+            self.journal.fallbacks.failures.append(error)
+            if not isinstance(error, Retry) and self.failure_name not in self.journal.outcomes:
+                self.store_failure(error)
+            raise
+        finally:
+            with suppress(ValueError):  # an abandoned coroutine is closed in another context
+                enclosing_step.reset(token)
+
+
+@dataclass(eq=False)
+class StepCall(Call):
+    """One call of `Run.step`. `function` has its arguments."""
+
+    function: Callable[[], Any]
+    signature: Signature
+    uncommitted: UncommittedSteps
+    _block: Block | None = None
+    _has_result: bool = False
+
+    @property
+    def event_name(self) -> str:
+        return f"step {self.number} {self.name}"
+
+    def ended_at(self) -> int | None:
+        """Return the time at which this call has ended in an earlier run, if it has."""
+        stored = self.journal.outcomes.get(self.failure_name) or self.journal.steps.get(self.name)
+        return None if stored is None else stored.at
+
+    def warn_if_concurrent(self) -> None:
+        """Warn if this step, whose end has no place in a history, begins beside another."""
+        if self.journal.in_flight and not enclosing_step.get():
+            _warn_of_lost_order(self.journal.record.function)
+
+    def replay(self) -> Any:
+        """Return the stored result, or raise the stored exception."""
+        journal = self.journal
+        with self.attempting(), reading(journal, f"the step {self.name!r}"):
+            if exact := journal.outcomes.get(f"exact {self.name}"):
+                return pickles.load(exact.value)
+            return self.signature.decode_result(journal.steps[self.name].value, in_workflow=True)
+
+    def run(self) -> Any:
+        """Run or replay the step of a plain function."""
+        if self.ended_at() is not None:
+            return self.replay()
+        with self.journal.flying(self):
+            with self.calling():
+                result = self.function()
+            self.store(result)
+        return result
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Surround the call of the function."""
+        self.journal.flush_history()
+        self.journal.fallbacks.warn_if_replaced(self.name)
+        spans = tracing.active()
+        span = nullcontext() if spans is None else spans.step(self.name, self.function)
+        with span, self.attempting(), watch_writes() as self._block:
+            yield
+
+    def store(self, result: object) -> None:
+        """Store the function's result, once its SQL writes are committed."""
+        journal, name = self.journal, self.name
+        try:
+            encoded = encode_result(name, self.signature, result)
+            journal.check_size(encoded.value + encoded.pickle, f"the result of step {name!r} has")
+        except (WrongType, TooLarge) as error:
+            journal.halt(error)
+        write = step_write(journal.data.steps + name, "step", encoded.value, self.began)
+        if encoded.pickle:
+            exact = step_write(f"{journal.data.outcomes}exact {name}", "exact", encoded.pickle)
+            write = replace(write, others=((exact.key, exact.value),))
+        assert self._block is not None
+        self.uncommitted.store(name, write, self._block)
+        self._has_result = True
+
+    def free_name(self) -> None:
+        """Let the workflow try a cancelled step again. If it had just ended, the next call gets its result."""
+        self.used_names.discard(self.name)
+        if self._has_result:
+            self.journal.read_again(self.name, f"exact {self.name}")
