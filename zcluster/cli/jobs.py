@@ -464,16 +464,27 @@ def _retry_all(app: App, client: Client, now: bool, conditions: dict[str, Any]) 
 @click.option("--older-than", type=DURATION, metavar="TIME", help="Only jobs that are at least this old.")
 @queue_option
 @click.option("--running", is_flag=True, help="Also interrupt jobs that are running.")
+@click.option("--no-undo", is_flag=True, help="Do not run the remaining compensations of these workflows.")
 @pass_app
 @click.pass_context
 def cancel(
-    ctx: click.Context, app: App, /, ids: tuple[str, ...], every: bool, state: State | None, running: bool, **scope: Any
+    ctx: click.Context,
+    app: App,
+    /,
+    ids: tuple[str, ...],
+    every: bool,
+    state: State | None,
+    running: bool,
+    no_undo: bool,
+    **scope: Any,
 ) -> None:
     """Cancel waiting jobs, or discard failed ones. Exits 6 if a job is in another state."""
     if every == bool(ids):
         raise click.UsageError("give the ids of jobs, or --all")
     if ids and (state or scope["function"] is not None or scope["older_than"] is not None):
         raise click.UsageError("--state, --function and --older-than require --all")
+    if every and no_undo:
+        raise click.UsageError("--no-undo requires the ids of jobs")
     with app.connect() as client:
         if every:
             states = " and ".join(dict.fromkeys([state or "waiting", *["running"] * running]))
@@ -481,7 +492,7 @@ def cancel(
             app.emit({"count": change_all(app, "cancelled", states, scope, cancel_all)})
             return
         chosen = [client.jobs.get(job_id, queue=scope["queue"]) for job_id in ids]
-        ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running), "cancelled"))
+        ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running, undo=not no_undo), "cancelled"))
 
 
 def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:

@@ -45,8 +45,8 @@ from zcluster.jobs.retries import RETRY_AFTER, outcome_of
 from zcluster.jobs.runner import logs, outages, output, rate
 from zcluster.jobs.runner.spans import note_report, run_span
 from zcluster.jobs.values import NONE, signature_of
-from zcluster.jobs.workflow import child_retries, event_loop, parameters, receiving, stacks
-from zcluster.jobs.workflow.journal import LOGGER, Ending, Halt, Journal, Replaced, Suspend, patiently
+from zcluster.jobs.workflow import child_retries, compensations, event_loop, parameters, receiving, restarting, stacks
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Ending, Halt, Journal, Replaced, Restart, Suspend, patiently
 from zcluster.jobs.workflow.run import Run, current
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import NAME_ATTRIBUTE
@@ -228,7 +228,7 @@ class JobTask:
             finally:
                 current.reset(token)
                 self._finish_output(run)
-                journal.release()
+                run._release()
         finally:
             self._clear_mark(mark)
             if self._directory:
@@ -280,7 +280,7 @@ class JobTask:
                     with run_span(spans, journal) as span:
                         return note_report(span, await self._attempt_async(journal, run, arguments))
             finally:
-                journal.release()
+                run._release()
         finally:
             self._clear_mark(mark)
 
@@ -329,6 +329,8 @@ class JobTask:
         """Return whether `_begin` will call the store, and so must not run on the event loop's thread."""
         record, spec = journal.record, self._spec
         is_old = abs(time.time_ns() - record.started) > FRESH_CLAIM
+        if record.generation:
+            return True
         return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
 
     def _begin(self, journal: Journal) -> bytes | Outcome:
@@ -358,15 +360,19 @@ class JobTask:
         # Dask and Ray repeat the task of a lost worker unasked. A new claim counts the attempt and fences the old run.
         if self._presence is None and not journal.start_claim():
             return Lost("its worker was lost", charged=True)
-        if not spec.rerun and not journal.begin_once():
+        if not spec.rerun and journal.record.undoing is None and not journal.begin_once():
             return Lost("an earlier run was interrupted", charged=True)
+        if journal.record.generation:
+            restarting.delete_old_history(journal)
         return arguments
 
     def _invoke(self, arguments: bytes) -> Any:
-        """Decode the arguments, and call the job's function. A coroutine is returned without being run."""
+        """Decode the arguments, and call the job's function or its compensations. A coroutine is not run."""
         run = current.get()
-        run._job_function = self._function
         journal = run._journal
+        if journal.record.undoing is not None:
+            return compensations.await_all(journal) if self.is_async else compensations.run_all(journal)
+        run._job_function = self._function
         if journal.record.texts:
             old_names = journal.record.parameters.split()
             arguments = shell_arguments.resolve(self._function, arguments, journal.record.texts, old_names)
@@ -422,6 +428,9 @@ class JobTask:
         """
         if liveness.forks != forks:
             exit_fork()
+        if journal.before_wait is not None and journal.ending is None:
+            with suppress(*ENDINGS):
+                current.get()._unawaited.check_at_return()
         if journal.ending is not None:
             return self._ended(journal, journal.ending)
         if journal.has_received:
@@ -442,6 +451,8 @@ class JobTask:
 
     def _ended(self, journal: Journal, ending: Ending) -> Outcome:
         """Return the outcome of a run that its journal has ended."""
+        if isinstance(ending, Restart):
+            return ending.outcome
         if isinstance(ending, Suspend):
             return Suspended(ending.wait)
         if isinstance(ending, Halt):

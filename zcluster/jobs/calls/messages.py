@@ -3,11 +3,14 @@
     message/NAME              the first value, until it is received
     later-message/NAME<tab>N  each further value. N begins with the store's revision, so keys sort in sending order
     message-id/NAME<tab>ID    exists once a value has been sent with this id
-    repeated/NAME             exists once the workflow has found no value in a second or later `receive`
+    repeated/NAME             exists once the workflow has found no value in a second or later `receive`, or has
+                              called one with `keep`. From then on, each value is a later one
+    refused/NAME              exists once a value has come too late
     step/NAME                 the result of the first `receive`; that of the Nth is in step/NAME<tab>N
 
 These are data keys of the job. The first value and its step have the keys that every release reads, so programs and job
-runners of different releases can send and receive once. A name cannot contain a tab.
+runners of different releases can send and receive once. A name cannot contain a tab. After a restart of the job, each
+value is a later one.
 
 Each send also sets the job's signal for that name, which wakes it. A workflow deletes the signal before it waits again.
 """
@@ -16,10 +19,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from zcluster.coordination.steps import Steps, current_revision
+from zcluster.errors import Error
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.room import transact
 from zcluster.jobs.model import records
@@ -50,6 +55,11 @@ def unreceived(data: DataKeys, values: Mapping[str, bytes]) -> dict[str, list[by
             name = key.removeprefix(prefix).partition("\t")[0]
             queues.setdefault(name, []).append(values[key])
     return queues
+
+
+def sent_at(key: str) -> int:
+    """Return the time in the key of a later message."""
+    return int(key[-24:-8], 16)
 
 
 def key_in_new_store(key: str) -> str:
@@ -84,12 +94,18 @@ def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes, message_id:
     if message_id is not None:
         id_writes.append(Write(_id_key(data, name, message_id), None, b""))
 
-    unanswered = Write(data.steps + name, None, None, is_check=True)
+    reasons_for_later = (data.steps + name, data.repeated + name, data.history)
+    is_first = [Write(key, None, None, is_check=True) for key in reasons_for_later]
     first = Write(data.messages + name, None, message, others=((signal, b""),))
-    if (yield partial(transact, [unanswered, first, *id_writes])):
+    if (yield partial(transact, [*is_first, first, *id_writes])):
         return True
     # The signal is read first, because a workflow writes `repeated` when it deletes the signal.
-    if (yield from read(signal)) is None and (yield from read(data.repeated + name)) is None:
+    for key in (signal, data.repeated + name, data.history):
+        if (yield from read(key)) is not None:
+            break
+    else:
+        with suppress(Error):  # the mark only serves a warning
+            yield partial(transact, [Write(data.refused + name, None, b"")])
         return False
     revision = yield from current_revision()
     key = f"{data.later_messages}{name}\t{revision:016x}{CLOCK.read():016x}{CLOCK.process}"

@@ -133,22 +133,33 @@ def waiting_for(
     if is_delayed:
         until = f" until {datetime.fromtimestamp(record.due // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC"
     if wait is not None and wait.pending and (is_delayed or not record.due):
-        if not wait.signal:
-            return f"it sleeps in step {wait.step!r}{until}"
-        if wait.signal == records.child_signal(wait.step):
-            return f"it waits for its child {wait.step!r}{until}"
-        return f"it waits for the signal {wait.step!r}{until}"
+        return _describe_wait(wait, until)
+    if record.undoing is not None and record.undoing.error:
+        return f"it tries its compensations again{until.replace('until', 'at')}, after {record.undoing.error}"
     if is_delayed and record.failures:
         return f"it waits for a retry{until}"
     if is_delayed:
         return f"it is delayed{until}"
     if is_paused:
         return f"queue {queue!r} is paused; resume it: zcluster jobs resume {queue}"
+    if record.undoing is not None:
+        return f"it waits to run its compensations, and is then {record.undoing.state}"
     if record.error and not record.error_type:
         return record.error
     if record.key:
         return f"it waits for earlier jobs with the key {record.key!r}, a free worker or its function's limits"
     return "it waits for a free worker or its function's limits"
+
+
+def _describe_wait(wait: records.Wait, until: str) -> str:
+    others = ", or for a message or child in another branch" if wait.signals else ""
+    if records.is_for_child(wait):
+        return f"it waits for its child {wait.step!r}{until}{others}"
+    if wait.signal:
+        return f"it waits for the signal {wait.step!r}{until}{others}"
+    if step := records.retried_step(wait.step):
+        return f"it waits to retry the step {step!r}{until}{others}"
+    return f"it sleeps in step {wait.step!r}{until}{others}"
 
 
 def queues(directory: str) -> Steps[list[QueueInfo]]:

@@ -228,7 +228,10 @@ def _full_info(stored: StoredJob, directory: str, reveal: bool = False) -> Steps
     kwargs: dict[str, Any] = {}
     if arguments and not is_hidden:
         args, kwargs = shown_arguments(arguments)
-    steps = {key: records.STEP.read(key, value).at for key, value in values.items() if key.startswith(data.steps)}
+    steps = {}
+    if values.get(data.history) != records.OLD_HISTORY:
+        named = (key for key in values if key.startswith(data.steps) and not records.retried_step(key))
+        steps = {key: records.STEP.read(key, values[key]).at for key in named}
     attempts = [records.ATTEMPT.read(key, value) for key, value in values.items() if key.startswith(data.attempts)]
     return replace(
         brief,
@@ -344,44 +347,60 @@ def result(job: Handle, deadline: float) -> Steps[Any]:
     return run_users_code(signature.decode_result, data)
 
 
-def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | bool]) -> Steps[bool]:
+def _update(job: Handle, decide: Callable[[StoredJob], Steps[Write | bool]]) -> Steps[bool]:
     """Change a job by compare-and-swap, and start over if it has changed meanwhile.
 
     Args:
-        decide: returns the writes to commit, or else the answer of this call if nothing is to be written.
+        decide: returns the write to commit, or else the answer of this call if nothing is to be written.
 
     Returns:
-        True once the writes are committed, or else the answer of `decide`.
+        True once the write is committed, or else the answer of `decide`.
     """
-    keys = QueueKeys(job.queue)
     while True:
-        writes = decide(keys, (yield from load(job)))
-        if isinstance(writes, bool):
-            return writes
-        if (yield partial(room.transact, writes)):
+        write = yield from decide((yield from load(job)))
+        if isinstance(write, bool):
+            return write
+        if (yield partial(room.transact, [write])):
             return True
 
 
-def cancel(job: Handle, running: bool) -> Steps[bool]:
-    """Cancel a waiting or failed job, and with `running` also a running one. Return whether it is cancelled now."""
-    options.checked_flag("running", running)
+def cancel(job: Handle, running: bool, undo: bool = True) -> Steps[bool]:
+    """Cancel a waiting or failed job, and with `running` also a running one.
 
-    def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
+    Returns:
+        Whether it is cancelled now, or will be after its compensations.
+    """
+    options.checked_flag("running", running)
+    options.checked_flag("undo", undo)
+
+    def decide(stored: StoredJob) -> Steps[Write | bool]:
         state = stored.record.state
+        if undo and records.is_being_cancelled(stored.record):
+            return True
         if state in ("waiting", "failed") or (state == "running" and running):
-            return [transitions.cancel(keys, stored, time.time_ns())]
+            return (yield from cancel_write(stored, undo))
         return state == "cancelled"
 
     return _update(job, decide)
+
+
+def cancel_write(job: StoredJob, undo: bool = True) -> Steps[Write]:
+    """Return the write that cancels a job. With `undo`, its compensations run first."""
+    keys, record = QueueKeys(job.queue), job.record
+    write = transitions.cancel(keys, job, time.time_ns())
+    if not undo or not record.attempt or record.ended:
+        return write
+    signal = yield from read(transitions.undo_signal(keys, job.id, record))
+    return transitions.with_compensations(keys, job, write, signal is not None)
 
 
 def retry(job: Handle, now: bool = False) -> Steps[bool]:
     """Put a failed or cancelled job back into its queue; with `now`, also end a back-off. Else return False."""
     options.checked_flag("now", now)
 
-    def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
-        write = retry_write(stored, now)
-        return False if write is None else [write]
+    def decide(stored: StoredJob) -> Steps[Write | bool]:
+        yield from ()  # it reads nothing
+        return retry_write(stored, now) or False
 
     return _update(job, decide)
 
@@ -406,6 +425,6 @@ def send(job: Handle, name: str, value: object, message_id: str | None, value_by
     stored = yield from load(job)
     keys = QueueKeys(job.queue)
     data = keys.data(job.id, stored.record)
-    if stored.record.state in ("done", "cancelled"):
+    if stored.record.state in ("done", "cancelled") or records.is_being_cancelled(stored.record):
         return message_id is not None and (yield from messages.was_sent(data, name, message_id))
     return (yield from messages.send(keys, data, name, message, message_id))

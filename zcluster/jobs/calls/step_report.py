@@ -13,20 +13,24 @@ from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.calls.single_job import Handle
 from zcluster.jobs.model import records
 from zcluster.jobs.model.info import HIDDEN, StepInfo, seconds
-from zcluster.jobs.model.records import JobRecord, QueueKeys, StepRecord
+from zcluster.jobs.model.records import DataKeys, JobRecord, QueueKeys, StepRecord
 from zcluster.jobs.values import decode_plain, shown
 
 
 def describe(job: Handle, reveal: bool) -> Steps[list[StepInfo]]:
-    """Return the steps that have ended and the children, in order, and then the wait of a suspended workflow."""
+    """Return the steps that have ended and the children, in order, then the compensations, and then the wait."""
     options.checked_flag("reveal", reveal)
     stored = yield from single_job.load(job)
     (brief,) = yield from single_job.describe([stored], job.directory)
     data = QueueKeys(job.queue).data(job.id, stored.record)
+    if (yield from read(data.history)) == records.OLD_HISTORY:
+        return []
     failures = yield from _read_all(data.outcomes + "failure ")
     steps = _latest_by_step(failures) | (yield from _read_all(data.steps))
     infos = []
     for name, step in sorted(steps.items(), key=lambda item: item[1].began or item[1].at):
+        if records.retried_step(name):
+            continue
         if step.kind == "enqueue":
             info = yield from _child(name, step)
         else:
@@ -34,6 +38,7 @@ def describe(job: Handle, reveal: bool) -> Steps[list[StepInfo]]:
         if brief.arguments_hidden and not reveal and info.result is not None:
             info = replace(info, result=HIDDEN)
         infos.append(info)
+    infos += yield from _compensations(data, stored.record)
     wait = _wait(stored.record, brief.waiting_for)
     return infos if wait is None else [*infos, wait]
 
@@ -76,13 +81,33 @@ def _child(name: str, step: StepRecord) -> Steps[StepInfo]:
     return replace(info, result=shown(result) if result else None)
 
 
+def _compensations(data: DataKeys, record: JobRecord) -> Steps[list[StepInfo]]:
+    """Describe the compensations, in the order in which they run."""
+    registered = yield from _read_all(data.outcomes + records.UNDO_OUTCOMES)
+    ends = yield from _read_all(data.outcomes + records.UNDONE_OUTCOMES)
+    next_error = "" if record.undoing is None else record.undoing.error
+    infos = []
+    for number in sorted(registered, key=int, reverse=True):
+        info = StepInfo(
+            name=records.decode_compensation(registered[number].value).name, kind="undo", state="registered"
+        )
+        if end := ends.get(number):
+            error = end.value.decode()
+            info = replace(info, state="failed" if error else "done", error=error)
+            info = replace(info, started_at=seconds(end.began), ended_at=seconds(end.at))
+        elif next_error:
+            info, next_error = replace(info, state="failed", error=next_error), ""
+        infos.append(info)
+    return infos
+
+
 def _wait(record: JobRecord, waiting_for: str) -> StepInfo | None:
     """Describe the sleep or `receive` in which a workflow is suspended. An awaited child has its step already."""
     wait = record.wait
-    if record.state != "waiting" or wait is None or not wait.pending or wait.signal == records.child_signal(wait.step):
+    if record.state != "waiting" or wait is None or not wait.pending or records.is_for_child(wait):
         return None
     return StepInfo(
-        name=messages.shown_step(messages.step_name(wait.step, wait.call + 1)),
+        name=records.retried_step(wait.step) or messages.shown_step(messages.step_name(wait.step, wait.call + 1)),
         kind="receive" if wait.signal else "sleep",
         state="waiting",
         waiting_for=waiting_for,

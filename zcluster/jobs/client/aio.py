@@ -66,9 +66,9 @@ class AsyncJob(BaseJob["AsyncClient"], Generic[T]):
         while last := await run_async(self._client.kv, single_job.next_update(self._handle, last, deadline), deadline):
             yield last.info
 
-    async def cancel(self, running: bool = False) -> bool:
+    async def cancel(self, running: bool = False, *, undo: bool = True) -> bool:
         """See Job.cancel."""
-        return await run_async(self._client.kv, single_job.cancel(self._handle, running))
+        return await run_async(self._client.kv, single_job.cancel(self._handle, running, undo))
 
     async def retry(self, *, now: bool = False) -> bool:
         """See Job.retry."""

@@ -177,18 +177,21 @@ class Job(BaseJob["Client"], Generic[T]):
         while last := run(self._client.kv, single_job.next_update(self._handle, last, deadline), deadline):
             yield last.info
 
-    def cancel(self, running: bool = False) -> bool:
+    def cancel(self, running: bool = False, *, undo: bool = True) -> bool:
         """Cancel a waiting or failed job, and return whether the job is cancelled. No job runner is needed.
 
+        A workflow with compensations reaches the state `cancelled` only when a job runner has run them.
+
         Args:
-            running: also cancel a running job. Its process is stopped, and its further steps are refused.
+            running: also cancel a running job. Its process is stopped, and no further step is stored.
+            undo: with False, its remaining compensations do not run.
         """
-        return run(self._client.kv, single_job.cancel(self._handle, running))
+        return run(self._client.kv, single_job.cancel(self._handle, running, undo))
 
     def retry(self, *, now: bool = False) -> bool:
         """Enqueue a failed or cancelled job again, with its stored steps. Return False for a job in another state.
 
-        A workflow then retries the children that have made it fail.
+        A workflow then retries the children that have made it fail. After compensations, it begins without any step.
 
         Args:
             now: also end the back-off of a job that waits for a retry. Delays and sleeps go on.
@@ -205,7 +208,7 @@ class Job(BaseJob["Client"], Generic[T]):
 
         Returns:
             False if the value comes too late: the job is done or cancelled, or its only `receive` of this name has
-            timed out.
+            timed out, without `keep`.
 
         Raises:
             WrongType, TooLarge: the value cannot be stored.

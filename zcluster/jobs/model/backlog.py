@@ -287,6 +287,9 @@ class Backlog:
         if entry is not None:
             self._check_delay(entry)
 
+    def has_signal(self, entry: Entry, name: str) -> bool:
+        return name in self.signals.get(reference(entry.id, entry.record.created), ())
+
     def job_of(self, ref: str) -> Entry | None:
         """Return the job with this reference. A later job with the same id does not count."""
         entry = self.jobs.get(id_of(ref))
@@ -327,7 +330,7 @@ class Backlog:
                 self._unadopted[record.function] += 1
             if record.expires or record.function in self._expires:
                 self.expiring[record.function].add(entry)
-            if record.due and self._skip_delays and not _awaited_signal(record):
+            if record.due and self._skip_delays and not _awaited_signals(record):
                 entry.timed_out = True
             elif record.due:
                 self._timers.push(record.due, 0, entry)
@@ -393,8 +396,9 @@ class Backlog:
         if record.state != "waiting":
             return
         delayed = bool(record.due) and not entry.timed_out
-        if record.wait is not None and (signal := _awaited_signal(record)):
-            has_come = signal in self.signals.get(reference(entry.id, record.created), ())
+        if record.wait is not None and (awaited := _awaited_signals(record)):
+            present = self.signals.get(reference(entry.id, record.created))
+            has_come = present is not None and not present.isdisjoint(awaited)
             delayed = not has_come and not entry.timed_out
         self._delayed += delayed - entry.delayed
         entry.delayed = delayed
@@ -583,9 +587,9 @@ class Backlog:
         )
 
 
-def _awaited_signal(record: JobRecord) -> str:
-    """Return the signal for which a waiting job was suspended. After a claim, the record only remembers the wait."""
+def _awaited_signals(record: JobRecord) -> tuple[str, ...]:
+    """Return the signals for which a waiting job was suspended. After a claim, the record only remembers the wait."""
     wait = record.wait
     if wait is None or not wait.pending:
-        return ""
-    return wait.signal
+        return ()
+    return (wait.signal, *wait.signals) if wait.signal else wait.signals

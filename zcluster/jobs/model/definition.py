@@ -160,13 +160,13 @@ def job(
         hide_arguments=options.checked_flag("hide_arguments", hide_arguments),
         schedule=checked_schedule(cron, every, timezone),
     )
-    spec = _with_retries(spec, retries, backoff, retry_on, backoff_max, jitter)
+    spec = with_retries(spec, retries, backoff, retry_on, backoff_max, jitter)
     if function is None:
         return partial(_decorate, spec)
     return _decorate(spec, function)
 
 
-def _with_retries(
+def with_retries(
     spec: JobSpec,
     retries: int,
     backoff: Duration,

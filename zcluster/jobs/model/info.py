@@ -44,6 +44,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
         runner: the id of the job runner that runs it.
         attempts: the latest 20 attempts that ended without a result, oldest first.
         arguments_hidden: its function has `hide_arguments`, so only `Job.info(reveal=True)` has args and kwargs.
+        undoing: "failed" or "cancelled" while it runs its compensations, after which it ends in that state.
+        restarts: how often it has begun again with an empty history.
     """
 
     id: str
@@ -77,6 +79,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     unreceived: dict[str, list[Any]] = {}
     parent_queue: str | None = None
     awaits_retry: bool = False
+    undoing: State | None = None
+    restarts: int = 0
 
 
 class JobPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,8 +100,9 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A step of a workflow. That of a child has the child's state, end and outcome.
 
     Attributes:
-        kind: "step", "transaction", "sleep", "receive" or "child". A transaction that has failed is a "step".
-        state: "done", "failed" or "waiting"; for a child, any state of a job, or "deleted".
+        kind: "step", "transaction", "sleep", "receive", "child" or "undo". A transaction that has failed is a "step".
+        state: "done", "failed" or "waiting"; for a child, any state of a job, or "deleted". A compensation is
+            "registered" until it runs.
         started_at: when its function was called, or its child enqueued; None for other kinds.
         error: its latest exception, unless it has succeeded since.
         waiting_for: a sentence about the sleep or `receive` in which the workflow waits.
@@ -302,6 +307,8 @@ def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobI
         parent=None if record.parent is None else record.parent.id,
         parent_queue=None if record.parent is None else record.parent.queue,
         awaits_retry=awaits_retry(record),
+        undoing=None if record.undoing is None else record.undoing.state,
+        restarts=record.generation,
         runner=runner,
         unique=record.unique or None,
         arguments_hidden=record.hidden,

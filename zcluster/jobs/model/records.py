@@ -6,7 +6,8 @@
                         stored-schedule/NAME StoredSchedule
                         paused               PauseRecord; no job is claimed while it exists
                         gave-way             GaveWayRecord
-                        signal/REF/NAME      empty; the job REF has been sent a value, or its child has ended
+                        signal/REF/NAME      empty; the job REF has been sent a value, its child has ended, or it has
+                                             registered a compensation
                         summary              SummaryRecord
                         turn                 changes with every claim that a limit or a key depends on
                         turn/FUNCTION        the same for a limit across queues; see `neighbours`
@@ -50,6 +51,14 @@ ADAPTER_OPERATIONS_MAX: Final = 124
 ATTEMPTS_KEPT: Final = 20
 HOOK_PREFIX: Final = "on_failure:"
 """Begins the name of the job function that calls an `on_failure` hook."""
+UNDO_SIGNAL: Final = "undo"
+"""The signal of a job that has registered a compensation."""
+UNDO_OUTCOMES: Final = "undo "
+UNDONE_OUTCOMES: Final = "undone "
+"""Each is followed by the number of a compensation; see `compensations`."""
+CHILD_SIGNALS: Final = "child/"
+OLD_HISTORY: Final = b"old"
+"""The value of `DataKeys.history` until a run has deleted the steps of the previous generation."""
 
 State = Literal["waiting", "running", "done", "failed", "cancelled"]
 STATES: Final[tuple[State, ...]] = get_args(State)
@@ -68,6 +77,8 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
         expired: the job was resumed because `until` had come.
         retried: when the child for which it waits was retried. A retry begins the timeout again.
         deadline: the end of the timeout, if `until` is only the next look at a job that sends no signal.
+        signals: further signals that wake the job, for which other branches wait.
+        is_awaited: the wait holds up no branch and no timer. An awaited sleep may lack this; see `deadlines`.
     """
 
     step: str
@@ -78,15 +89,32 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expired: bool = False
     retried: int = 0
     deadline: int = 0
+    signals: tuple[str, ...] = ()
+    is_awaited: bool = False
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The job that has enqueued a child, and the name of the step in which it did."""
+    """The job that has enqueued a child, and the name of the step and the generation in which it did."""
 
     queue: str
     id: str
     created: int
     step: str
+    generation: int = 0
+
+
+class Undoing(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A job runs its compensations instead of its function. It is waiting or running until they have all run.
+
+    Attributes:
+        state: the state in which it then ends. Its record keeps the error or the reason meanwhile.
+        failures: the runs of compensations that have failed.
+        error: why the latest of those has failed.
+    """
+
+    state: Literal["failed", "cancelled"]
+    failures: int = 0
+    error: str = ""
 
 
 class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -122,6 +150,8 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         due_set: the time from which `due` was counted; 0 if `due` was given as a date.
         parameters: the positional parameters of the function that was enqueued, with spaces between; see `parameters`.
         trace: the carrier of the span that created it; see `zcluster.tracing`.
+        generation: the number of times that it has begun again with an empty history.
+        is_undone: a compensation may have run, so a retry begins a new generation.
     """
 
     format: int
@@ -167,6 +197,9 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     due_set: int = 0
     parameters: str = ""
     trace: bytes = b""
+    generation: int = 0
+    undoing: Undoing | None = None
+    is_undone: bool = False
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -386,6 +419,22 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
     began: int = 0
 
 
+class Compensation(msgspec.Struct, frozen=True, array_like=True):
+    """A call of `Run.undo`.
+
+    Attributes:
+        step: the step in whose function it was registered, if any.
+        call: a pickle of the function with its arguments.
+    """
+
+    name: str
+    step: str
+    call: bytes
+
+
+decode_compensation: Final = msgspec.msgpack.Decoder(Compensation).decode
+
+
 def is_early_step(value: bytes) -> bool:
     """Return whether an encoded StepRecord has the form of release 0.5.0 and earlier ones, without `began`."""
     return value.startswith(b"\x94")  # MessagePack's header of an array with four items
@@ -472,6 +521,11 @@ def awaits_retry(record: JobRecord) -> bool:
     return record.state == "waiting" and bool(record.started and record.due) and not record.resumes
 
 
+def is_being_cancelled(record: JobRecord) -> bool:
+    """Return whether a job was cancelled, and has yet to finish its compensations."""
+    return record.undoing is not None and record.undoing.state == "cancelled"
+
+
 def hook_id(job_id: str, failed: JobRecord, number: int) -> str:
     """Return the id of the job that calls one `on_failure` hook for this failure."""
     return f"{job_id}@failure-{failed.ended:x}-{number}"
@@ -487,9 +541,24 @@ def sent_signal(name: str) -> str:
     return f"sent/{name}"
 
 
-def child_signal(step: str) -> str:
+def child_signal(step: str, generation: int) -> str:
     """Return the name of the signal that is set when the child of this step ends."""
-    return f"child/{step}"
+    return f"{CHILD_SIGNALS}{step}\t{generation}" if generation else CHILD_SIGNALS + step
+
+
+def is_for_child(wait: Wait) -> bool:
+    return wait.signal.startswith(CHILD_SIGNALS)
+
+
+def backoff_step(step: str, serial: str) -> str:
+    """Return the name of the sleep between two tries of a step. No name of a user has a tab."""
+    return f"{step}\tback-off {serial}"
+
+
+def retried_step(sleep: str) -> str | None:
+    """Return the name of the step whose back-off this sleep is, if it is one."""
+    step, separator, _ = sleep.partition("\tback-off ")
+    return step if separator else None
 
 
 class QueueKeys:
@@ -527,9 +596,10 @@ class DataKeys:
         started: on Dask and Ray, the serial of the latest claim whose task has started, and a unique suffix.
         steps: a StepRecord each.
         outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child. See
-            also `child_retries`.
+            also `child_retries` and `compensations`.
+        history: exists from the second generation on. See OLD_HISTORY.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
-        messages, later_messages, repeated, message_ids: the values of `Job.send`; see `messages`.
+        messages, later_messages, repeated, refused, message_ids: the values of `Job.send`; see `messages`.
     """
 
     def __init__(self, queue: str, ref: str) -> None:
@@ -541,10 +611,12 @@ class DataKeys:
         self.progress = prefix + "progress"
         self.begun = prefix + "begun"
         self.started = prefix + "started"
+        self.history = prefix + "history"
         self.steps = prefix + "step/"
         self.outcomes = prefix + "outcome/"
         self.attempts = prefix + "attempt/"
         self.messages = prefix + "message/"
         self.later_messages = prefix + "later-message/"
         self.repeated = prefix + "repeated/"
+        self.refused = prefix + "refused/"
         self.message_ids = prefix + "message-id/"

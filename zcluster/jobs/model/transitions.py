@@ -14,6 +14,9 @@ A write applies only if the record still has the value from which it was derived
 
 A claim whose task waits long for a worker is *parked*: the job is `waiting` again, and its task keeps its place in the
 router's line. A task that begins that late must `confirm` its claim first, so it cannot begin a job that was cancelled.
+
+A job with compensations does not become failed or cancelled at once. It is *undoing* first: it waits and runs like any
+other job, but its runs call the compensations, until one of them returns.
 """
 
 from __future__ import annotations
@@ -32,10 +35,13 @@ from zcluster.jobs.model.records import (
     ENDED,
     FORMAT,
     INLINE_BYTES_MAX,
+    OLD_HISTORY,
     RESERVE,
+    UNDO_SIGNAL,
     AttemptRecord,
     JobRecord,
     QueueKeys,
+    Undoing,
     Wait,
     child_signal,
     encode,
@@ -46,6 +52,8 @@ from zcluster.jobs.model.schedule import NEVER
 
 BACKOFF_MAX: Final = 86_400 * SECOND
 """The back-off stops doubling here, unless the function has a `backoff_max`."""
+UNDO_BACKOFF: Final = SECOND
+UNDO_BACKOFF_MAX: Final = 600 * SECOND
 SUSPECT_INTERRUPTIONS: Final = 2
 """A job that has lost this many job runners in a row may be the cause. Such jobs run one at a time."""
 FRESH_CLAIM: Final = SECOND // 2
@@ -105,7 +113,14 @@ class Deferred(msgspec.Struct, frozen=True, array_like=True, tag=5):
     reason: str
 
 
-Outcome = Returned | Raised | Suspended | NotStarted | Lost | Deferred
+class Restarted(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """The function has called `Run.restart`. The fields are those of the job's next record."""
+
+    arguments: bytes
+    parameters: str
+
+
+Outcome = Returned | Raised | Suspended | NotStarted | Lost | Deferred | Restarted
 
 
 class Policy(NamedTuple):
@@ -156,6 +171,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
         others: further keys to put or delete.
         delete_prefix: if not empty, all keys with this prefix are deleted.
         is_check: the key is only compared.
+        absent: if not empty, a key that must not exist.
     """
 
     key: str
@@ -165,6 +181,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     others: Keys = ()
     delete_prefix: str = ""
     is_check: bool = False
+    absent: str = ""
 
 
 class Operations(Protocol):
@@ -181,6 +198,8 @@ def add_write(transaction: Operations, write: Write) -> None:
     transaction.compare(write.key, write.expected)
     if write.is_check:
         return
+    if write.absent:
+        transaction.compare(write.absent, None)
     if write.delete_prefix:
         transaction.delete_prefix(write.delete_prefix)
     for key, value in (*write.others, (write.key, write.value)):
@@ -271,11 +290,15 @@ def settle(
         old = _unparked(old, now - duration)  # the run had just ended when it was taken for one that had not begun
         job = Version(job.id, job.value, old)
     if old.parked and isinstance(outcome, NotStarted) and outcome.reason:
-        old = replace(old, error=outcome.reason, error_type="")
+        old = _with_reason(old, outcome.reason)
     if old.state != "running":
         return _write(keys, job, _released(old))
+    if old.undoing is not None and isinstance(outcome, Returned | Raised | Lost | Deferred):
+        return _settle_undoing(keys, job, outcome, now)
     if isinstance(outcome, Returned):
         return _complete(keys, job, outcome, now, duration)
+    if isinstance(outcome, Restarted):
+        return _restart(keys, job, outcome, duration)
     if isinstance(outcome, Raised | Lost):
         duration = duration or max(0, now - old.started)
     new = _released(old, duration)
@@ -331,6 +354,35 @@ def _complete(keys: QueueKeys, job: Stored, returned: Returned, now: int, durati
     return _write(keys, job, done)
 
 
+def _restart(keys: QueueKeys, job: Stored, restarted: Restarted, duration: int) -> Write:
+    """Let a job begin again with new arguments and all its retries. It keeps its place in the order."""
+    is_large = len(restarted.arguments) > INLINE_BYTES_MAX
+    new, others = _next_generation(keys, job.id, _released(job.record, duration))
+    new = replace(
+        new,
+        state="waiting",
+        arguments=b"" if is_large else restarted.arguments,
+        parameters=restarted.parameters,
+        texts=b"",
+        resumes=True,
+        failures=0,
+        deaths=0,
+        interruptions=0,
+        error="",
+        error_type="",
+    )
+    data = keys.data(job.id, new)
+    return _write(
+        keys, job, new, [*others, (data.begun, None), (data.arguments, restarted.arguments if is_large else None)]
+    )
+
+
+def _next_generation(keys: QueueKeys, job_id: str, record: JobRecord) -> tuple[JobRecord, Keys]:
+    """Return a record whose history and compensations no longer count, and the keys that go with it."""
+    new = replace(record, generation=record.generation + 1, wait=None, due=0, due_set=0, is_undone=False)
+    return new, ((keys.data(job_id, record).history, OLD_HISTORY), (undo_signal(keys, job_id, record), None))
+
+
 def _released(record: JobRecord, duration: int = 0) -> JobRecord:
     """Return the next version of a record, which no job runner holds. Its state stays."""
     serial = record.serial + 1
@@ -346,7 +398,7 @@ def _attempt(keys: QueueKeys, job: Stored, error: str, error_type: str, now: int
 
 def is_final(record: JobRecord, raised: Raised, retries: int) -> bool:
     """Return whether this outcome of the run with this claim makes the job fail for good."""
-    return raised.final or record.failures >= retries
+    return record.undoing is None and (raised.final or record.failures >= retries)
 
 
 def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int) -> JobRecord:
@@ -362,20 +414,44 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
     )
     if is_last:
         return replace(record, state="failed", ended=now, final=raised.final)
-    longest = policy.backoff_max
-    if longest is None:
-        longest = max(policy.backoff, BACKOFF_MAX)
-    pause = backoff(policy.backoff, record.failures - 1, longest)
-    if policy.jitter:  # a hash stands in for a random number, so that this function stays pure
-        chance = int.from_bytes(blake2b(b"%d %d" % (record.created, record.serial), digest_size=4).digest()) / 2**32
-        pause -= int(pause * policy.jitter * chance)
+    pause = retry_pause(policy, record.failures, b"%d %d" % (record.created, record.serial))
     return replace(record, state="waiting", due=now + pause if pause else 0)
 
 
+class Backoff(Protocol):
+    """The options of a function or a step that set the pause before a retry."""
+
+    @property
+    def backoff(self) -> int: ...
+    @property
+    def backoff_max(self) -> int | None: ...
+    @property
+    def jitter(self) -> float: ...
+
+
+def retry_pause(options: Backoff, failures: int, seed: bytes) -> int:
+    """Return the nanoseconds to wait after this many failures. A hash of `seed` stands in for a random number."""
+    longest = options.backoff_max
+    if longest is None:
+        longest = max(options.backoff, BACKOFF_MAX)
+    pause = backoff(options.backoff, failures - 1, longest)
+    if options.jitter:
+        chance = int.from_bytes(blake2b(seed, digest_size=4).digest()) / 2**32
+        pause -= int(pause * options.jitter * chance)
+    return pause
+
+
+def _with_reason(record: JobRecord, reason: str) -> JobRecord:
+    """Store why a run could not begin, as an error without a type."""
+    if record.undoing is not None:
+        return replace(record, undoing=replace(record.undoing, error=reason))
+    return replace(record, error=reason, error_type="")
+
+
 def _put_back(record: JobRecord, reason: str) -> JobRecord:
-    """Undo a claim. A reason is stored as an error without a type."""
+    """Undo a claim."""
     if reason:
-        record = replace(record, error=reason, error_type="")
+        record = _with_reason(record, reason)
     if record.started == record.first_started:
         return replace(record, state="waiting", attempt=record.attempt - 1, first_started=0, started=0)
     return replace(record, state="waiting", resumes=True, due=0)
@@ -412,17 +488,73 @@ def give_up(keys: QueueKeys, job: Stored, policy: Policy, now: int) -> Write:
     """
     old = job.record
     reason = f"its job runner vanished in {old.interruptions} attempts in a row, so it is not run again"
+    if old.undoing is not None:
+        return _settle_undoing(keys, job, Lost("its job runner has vanished several times", charged=True), now)
     new = replace(_died(_released(old), reason, now), keep_failed=policy.keep_failed)
     return _write(keys, job, new, [(keys.data(job.id, old).traceback, None)])
 
 
 def cancel(keys: QueueKeys, job: Stored, now: int, reason: str = "") -> Write:
-    """Cancel a job that is waiting, running or failed."""
+    """Cancel a job that is waiting, running or failed. See also `with_compensations`."""
     old = job.record
     new = replace(old, state="cancelled", serial=old.serial + 1, ended=now, parked=False, has_data=True, reserve=b"")
     if reason:
         new = replace(new, error=reason, error_type="")
+    if old.undoing is not None:
+        new = replace(new, undoing=None, is_undone=True)
     return _write(keys, job, new)
+
+
+def undo_signal(keys: QueueKeys, job_id: str, record: JobRecord) -> str:
+    """Return the key that exists once a job has registered a compensation."""
+    return keys.signal(reference(job_id, record.created), UNDO_SIGNAL)
+
+
+def with_compensations(keys: QueueKeys, job: Stored, write: Write, has_any: bool) -> Write:
+    """If a write makes a job fail or cancels it, let the job run its compensations first.
+
+    Args:
+        has_any: its `undo_signal` exists, as far as the caller knows. If not, the write depends on that.
+    """
+    old, ended = job.record, write.record
+    if ended is None or ended.state not in ("failed", "cancelled") or old.ended or not old.attempt:
+        return write
+    if not has_any:
+        return replace(write, absent=undo_signal(keys, job.id, old))
+    new = replace(
+        ended,
+        state="waiting",
+        undoing=Undoing("failed" if ended.state == "failed" else "cancelled"),
+        is_undone=False,
+        resumes=True,
+        wait=None,
+        due=0,
+        due_set=0,
+        first_started=ended.first_started or ended.ended,  # a job that has begun neither expires nor is replaced
+        started=ended.started or ended.ended,
+        ended=0,
+        deaths=0,
+        interruptions=0,
+    )
+    at_end = _keys_at_end(keys, old, ended)
+    return _write(keys, job, new, [pair for pair in write.others if pair not in at_end])
+
+
+def _settle_undoing(keys: QueueKeys, job: Stored, outcome: Returned | Raised | Lost | Deferred, now: int) -> Write:
+    """End a job whose compensations have run, or let it try the remaining ones again. It never gives up on them."""
+    new, undoing = _released(job.record), job.record.undoing
+    assert undoing is not None
+    if isinstance(outcome, Returned):
+        return _write(keys, job, replace(new, state=undoing.state, ended=now, wait=None, undoing=None, is_undone=True))
+    new = replace(new, state="waiting", due=0, deaths=0, interruptions=0)
+    if isinstance(outcome, Lost) and not outcome.charged:
+        return _write(keys, job, new)
+    pause = backoff(UNDO_BACKOFF, undoing.failures, UNDO_BACKOFF_MAX)
+    if isinstance(outcome, Deferred):
+        pause = outcome.after
+    error, error_type = (outcome.error, outcome.error_type) if isinstance(outcome, Raised) else (outcome.reason, "")
+    new = replace(new, undoing=Undoing(undoing.state, undoing.failures + 1, error), due=now + pause, due_set=now)
+    return _write(keys, job, new, [_attempt(keys, job, error, error_type, now)])
 
 
 def begin_by(record: JobRecord, expires: int) -> int:
@@ -459,7 +591,7 @@ def without_attempt(keys: QueueKeys, job: Stored, write: Write) -> Write:
 
 
 def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
-    """Put a failed or cancelled job at the end of the queue, with all its retries. Its steps stay."""
+    """Put a failed or cancelled job at the end of the queue, with all its retries. Its steps stay, unless undone."""
     old = job.record
     new = replace(
         old,
@@ -483,6 +615,9 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
     others: list[tuple[str, bytes | None]] = [(keys.data(job.id, old).begun, None)]
     if old.parent is not None:
         others.append((_parent_signal(old), None))
+    if old.is_undone:
+        new, further = _next_generation(keys, job.id, new)
+        others += further
     return _write(keys, job, new, others)
 
 
@@ -502,7 +637,18 @@ def _parent_signal(record: JobRecord) -> str:
     """Return the key whose existence tells a child's parent that the child has ended."""
     parent = record.parent
     assert parent is not None
-    return QueueKeys(parent.queue).signal(reference(parent.id, parent.created), child_signal(parent.step))
+    name = child_signal(parent.step, parent.generation)
+    return QueueKeys(parent.queue).signal(reference(parent.id, parent.created), name)
+
+
+def _keys_at_end(keys: QueueKeys, old: JobRecord, ended: JobRecord) -> Keys:
+    """Return the changes with which a job that has ended signals its parent, and frees its `unique` text."""
+    changes = NO_KEYS
+    if ended.parent is not None:
+        changes += ((_parent_signal(ended), b""),)
+    if ended.unique and not old.ended:
+        changes += ((keys.uniques + ended.unique, None),)
+    return changes
 
 
 def _write(
@@ -510,8 +656,7 @@ def _write(
 ) -> Write:
     """Return the write that stores a new version of a job's record.
 
-    The record of a job that has not ended is padded to keep its size, so that a full store still accepts it. A job that
-    has ended signals its parent, and frees its `unique` text.
+    The record of a job that has not ended is padded to keep its size, so that a full store still accepts it.
     """
     value = encode(record)
     if record.state not in ENDED:
@@ -520,9 +665,6 @@ def _write(
             size_bytes = min(len(record.reserve) + spare, 255)  # a longer field has a longer header
             record = replace(record, reserve=bytes(max(0, size_bytes)))
             value = encode(record)
-    else:
-        if record.parent is not None:
-            others = [*(others or ()), (_parent_signal(record), b"")]
-        if record.unique and not job.record.ended:
-            others = [*(others or ()), (keys.uniques + record.unique, None)]
+    elif record.parent is not None or record.unique:
+        others = [*(others or ()), *_keys_at_end(keys, job.record, record)]
     return Write(keys.jobs + job.id, job.value, value, record, tuple(others) if others else ())

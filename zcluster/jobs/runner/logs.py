@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from zcluster import errors
-from zcluster.jobs.model.records import JobRecord, QueueKeys
+from zcluster.jobs.model.records import JOB, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Lost, Outcome, Raised, Write, is_final
 from zcluster.jobs.workflow.journal import LOGGER, Journal
 from zcluster.jobs.workflow.run import current
@@ -101,20 +101,31 @@ def report_writes(keys: QueueKeys, writes: Iterable[Write], runs: Mapping[str, H
     """Log the failed attempts that these writes store, except those that the job's process has logged."""
     for write in writes:
         record = write.record
-        if record is None or record.state not in ("waiting", "failed"):
+        if record is None or record.state not in ("waiting", "failed") or record.is_undone:
             continue
         job_id = write.key.removeprefix(keys.jobs)
-        is_last = record.state == "failed"
+        is_last = record.state == "failed" or _begins_undoing_failure(write)
         run = runs.get(job_id)
         outcome = None if run is None else run.outcome
         if isinstance(outcome, Raised) and outcome.logged:
             continue
-        if is_last or isinstance(outcome, Raised):
+        if isinstance(outcome, Raised) and record.undoing is not None and not is_last:
+            error = stored_exception(outcome.error, outcome.error_type, outcome.traceback)
+            _log(keys.queue, job_id, record, is_last, outcome.error, error)
+        elif is_last or isinstance(outcome, Raised):
             traceback = outcome.traceback if isinstance(outcome, Raised) else ""
             error = stored_exception(record.error, record.error_type, traceback)
             _log(keys.queue, job_id, record, is_last, record.error, error)
         elif isinstance(outcome, Lost) and outcome.charged:
             _log(keys.queue, job_id, record, is_last, outcome.reason, None)
+
+
+def _begins_undoing_failure(write: Write) -> bool:
+    undoing = None if write.record is None else write.record.undoing
+    if undoing is None or undoing.state != "failed":
+        return False
+    old = JOB.try_read(write.expected or b"")
+    return old is not None and old.undoing is None
 
 
 def stored_exception(text: str, error_type: str, traceback: str) -> Exception:

@@ -54,8 +54,8 @@ PAUSE_MAX: Final = 10 * SECOND
 REFUSED_MAX: Final = 64
 """Nothing is claimed while the store has no room for this many writes."""
 BATCH_BYTES: Final = 512 << 10
-WRITE_OPERATIONS_MAX: Final = 7
-"""A job's comparison and record, its traceback, attempt and `begun`, its parent's signal and its unique key."""
+WRITE_OPERATIONS_MAX: Final = 8
+"""A job's two comparisons and record, its traceback, attempt and `begun`, its parent's signal and its unique key."""
 
 
 class Deployed(NamedTuple):
@@ -119,7 +119,7 @@ class Batch:
     def add(self, write: Write) -> None:
         self.writes.append(write)
         self.keys.add(write.key)
-        self._operations_left -= 3 if write.delete_prefix else 2
+        self._operations_left -= 3 if write.delete_prefix or write.absent else 2
         self._bytes += 2 * (len(write.key) + len(write.expected or b""))
         for _, value in write.others:
             self._operations_left -= 1
@@ -444,12 +444,15 @@ class Scheduler:
                 write = transitions.settle(
                     self.keys, entry, run.outcome, policy, self._attempts_max, ended, run.duration
                 )
-                if write.others:
+                if write.others or entry.record.undoing is not None:
                     write = self._complete(entry, write, now)
                 yield write
 
     def _complete(self, entry: Entry, write: Write, now: int) -> Write:
-        """Add the hooks of a failure to a job's write, and leave out what a full store can do without."""
+        """Add the compensations or hooks of a job's end to its write, and leave out what a full store can spare."""
+        if entry.record.undoing is None:
+            has_any = self.backlog.has_signal(entry, records.UNDO_SIGNAL)
+            write = transitions.with_compensations(self.keys, entry, write, has_any)
         if write.key in self._lean:
             write = transitions.without_attempt(self.keys, entry, write)
         return transitions.with_hooks(self.keys, entry.id, write, self._hooks, now)
@@ -467,7 +470,8 @@ class Scheduler:
         if self.is_senior:
             for entry in self.backlog.replaced.values():
                 if not entry.record.runner or entry.record.parked:
-                    yield transitions.cancel(self.keys, entry, now, "a newer job with the same key has replaced it")
+                    write = transitions.cancel(self.keys, entry, now, "a newer job with the same key has replaced it")
+                    yield self._complete(entry, write, now)
 
     def _expire(self, batch: Batch, now: int) -> Iterator[Write]:
         """Yield the writes that cancel the jobs which have not begun in time."""
@@ -478,7 +482,7 @@ class Scheduler:
                 write = transitions.expire(self.keys, entry, self._functions[function].policy.expires, now)
                 if write.key in batch.keys or write.key in self._refused:
                     self._expire_later.append(batch.expired.pop())
-                yield write
+                yield self._complete(entry, write, now)
 
     def _restore_expired(self) -> None:
         """Return to the backlog the expired jobs whose cancellation was not stored, for another try."""

@@ -1,7 +1,7 @@
 """The children of a workflow: storing one in a transaction with the step that names it, and reading its record.
 
 The step holds [queue, id]. If another job has the child's `id` or `unique` text, the step names that job instead.
-`Run` waits for a child, and `child_retries` runs a failed one again.
+`child_results` waits for a child, and `child_retries` runs a failed one again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from zcluster.jobs.model.request import NewJob, Options, Template
 from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import UNTYPED, Signature, decode_plain, signature_of
 from zcluster.jobs.workflow import child_retries
-from zcluster.jobs.workflow.journal import Journal, step_write
+from zcluster.jobs.workflow.journal import Journal
 
 LOOK_INTERVAL_MIN: Final = 100 * MS
 LOOK_INTERVAL_MAX: Final = 30 * SECOND
@@ -89,7 +89,7 @@ def result_signature(function: Any) -> Signature:
 
 def parent_of(journal: Journal, name: str) -> Parent:
     """Return the `parent` in the record of the child that this job has stored under a name."""
-    return Parent(journal.keys.queue, journal.id, journal.record.created, name)
+    return Parent(journal.keys.queue, journal.id, journal.record.created, name, journal.record.generation)
 
 
 def store(journal: Journal, name: str, call: ChildCall) -> bytes:
@@ -106,20 +106,19 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
     value_bytes_max = journal.value_bytes_max
     template = journal.read(lambda: enqueueing.template_for(call.function, chosen, value_bytes_max))
     job = template.make(call.args, call.kwargs, parent_of(journal, name))
-    step_key = journal.data.steps + name
     value = records.encode((template.queue, job.id))
     while True:
         holder, writes = _plan(journal, template, job, chosen)
         if chosen.transaction is not None:
             journal.fence(chosen.transaction)
-            for write in (step_write(step_key, "enqueue", value), *writes):
+            for write in (journal.step_write(name, "enqueue", value), *writes):
                 add_write(chosen.transaction, write)
             return value
         if holder and _is_usable(journal, template, job, holder):
             shared = records.encode((template.queue, holder))
-            journal.commit(step_write(step_key, "enqueue", shared))
+            journal.commit(journal.step_write(name, "enqueue", shared))
             return shared
-        if journal.commit(step_write(step_key, "enqueue", value), *writes):
+        if journal.commit(journal.step_write(name, "enqueue", value), *writes):
             if call.announce is not None:
                 call.announce(job.id)
             return value

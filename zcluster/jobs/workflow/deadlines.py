@@ -20,6 +20,7 @@ from zcluster.jobs.workflow.journal import Journal
 AWAITED: Final = "deadline"
 """The kind of the outcome that an awaited sleep stores when it begins."""
 DISPLACED: Final = "displaced"
+"""The kind of that outcome for any other wait."""
 
 
 class Span(NamedTuple):
@@ -64,7 +65,9 @@ def of(journal: Journal, wait: Wait, duration: int) -> int:
 
 
 def is_awaited(journal: Journal, wait: Wait) -> bool:
-    """Return whether a wait is that of an awaited sleep, beside which branches and timers go on."""
+    """Return whether branches and timers go on beside a wait."""
+    if wait.is_awaited:
+        return True
     kept = journal.outcomes.get(_outcome_name(wait))
     return not wait.signal and kept is not None and (kept.kind == AWAITED or bool(wait.deadline))
 

@@ -6,11 +6,10 @@ import inspect
 import os
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from datetime import datetime
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from zcluster.errors import Conflict, NotSupported
+from zcluster.errors import Conflict, NotSupported, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.model import django_tasks
 from zcluster.jobs.model.definition import JobSpec, defined, required_spec
@@ -19,8 +18,10 @@ from zcluster.jobs.model.info import failure, job_info
 from zcluster.jobs.model.records import FORMAT, JobRecord
 from zcluster.jobs.model.request import Options
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
-from zcluster.jobs.workflow import children
+from zcluster.jobs.workflow import children, compensations
+from zcluster.jobs.workflow.call_site import Use
 from zcluster.jobs.workflow.run import Child, EndedSleep, Run, current
+from zcluster.jobs.workflow.step_names import repeated
 from zcluster.jobs.workflow.steps import encode_result
 
 if TYPE_CHECKING:
@@ -106,8 +107,9 @@ class DirectRun(Run):
         self.id, self.queue, self.function, self.attempt = f"direct-{os.urandom(8).hex()}", spec.queue, spec.name, 1
         self._created = time.time()
         self._metadata = metadata
-        self._used = set()
-        self._received = {}
+        self._used: set[str] = set()
+        self._order: list[str] = []
+        self._received: set[str] = set()
 
     @property
     def _journal(self) -> Journal:  # type: ignore[override]
@@ -126,8 +128,10 @@ class DirectRun(Run):
         """Check that the value could be stored, and discard it."""
         PLAIN.encode(value, "the progress")
 
-    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call the function, and check that its result could be stored. For an `async def`, return a coroutine."""
+    def _prepare_step(
+        self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Callable[[], Any]:
+        """Return a function that calls the step's, and checks that its result could be stored."""
         self._check_step(name, function)
         self._begin(name, "step")
         self._used.discard(name)  # a step that raises may be tried again
@@ -140,15 +144,39 @@ class DirectRun(Run):
         async def finish_later() -> object:
             return finish(await function(*args, **kwargs))
 
-        return finish_later() if inspect.iscoroutinefunction(function) else finish(function(*args, **kwargs))
+        return finish_later if inspect.iscoroutinefunction(function) else lambda: finish(function(*args, **kwargs))
 
-    def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
+    def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:
+        return begin()
+
+    def _back_off(self, step: str, duration: int) -> None:
+        """Do not wait, and let the next try make its inner steps again."""
+        first_inner = len(self._order) - self._order[::-1].index(step)
+        self._used.difference_update(self._order[first_inner:])
+
+    async def _back_off_async(self, step: str, duration: int) -> None:
+        self._back_off(step, duration)
+
+    def undo(self, name: str, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> None:
+        """Check that the compensation could be stored. It is never called."""
+        compensations.encode(name, compensations.checked_call(name, function, args, kwargs))
+
+    def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        _needs_cluster("run.restart")
+
+    def _refuse_await(self, call: str, awaitable: str) -> NoReturn:
+        raise WrongType(f"{call} cannot be awaited; write `await {awaitable}`")
+
+    def _receive(self, name: str, timeout: int | None, keep: bool) -> None:
         """Return None at once, as after the timeout. Without a timeout, raise NotSupported."""
         if options.checked_name("the name of a signal", name) not in self._received:
             self._begin(name, "receive")
-            self._received[name] = 1
+            self._received.add(name)
         if timeout is None:
             _needs_cluster(f"the signal {name!r}")
+
+    async def _receive_async(self, name: str, timeout: int | None) -> None:
+        self._receive(name, timeout, keep=True)
 
     def _enqueue(
         self, name: str, target: Any, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options
@@ -180,8 +208,14 @@ class DirectRun(Run):
             def fail(_: object) -> NoReturn:
                 raise failure(info)
 
-            return Child(child.queue, child.id, fail)
-        return Child(child.queue, child.id, lambda _: result)
+            return self._ended_child(child, fail)
+        return self._ended_child(child, lambda _: result)
+
+    def _ended_child(self, child: DirectRun, result: Callable[[object], Any]) -> Child[Any]:
+        async def result_async(timeout: object) -> Any:
+            return result(timeout)
+
+        return Child(self, child.queue, child.id, result, result_async)
 
     def _call(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Call a child's function with this run as `current_job()`. A coroutine is run to its end on a thread."""
@@ -201,8 +235,13 @@ class DirectRun(Run):
 
     def _begin(self, name: str, kind: str) -> None:
         """Reserve the name of a step. Unlike `Run._begin`, this never finds a stored value."""
-        self._check_unused(name)
+        if options.checked_name("the name of a step", name) in self._used:
+            raise repeated(name)
         self._used.add(name)
+        self._order.append(name)
 
-    def _sleep(self, name: str, duration: int) -> Coroutine[Any, Any, None]:
+    def _sleep(self, name: str, duration: int, use: Use) -> Coroutine[Any, Any, None]:
         return EndedSleep()
+
+    async def _sleep_async(self, name: str, duration: int) -> None:
+        pass

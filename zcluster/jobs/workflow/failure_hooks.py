@@ -86,4 +86,6 @@ def _info(queue: str, job_id: str, value: bytes, traceback: bytes) -> JobInfo:
         stored = patiently(lambda: current_job().client.jobs.get(job_id, queue).info(reveal=True))
         if stored.enqueued_at == failed.enqueued_at:
             failed = replace(failed, **{name: getattr(stored, name) for name in DATA_FIELDS})
+        if stored.ended_at == failed.ended_at and not traceback:  # it was stored before the compensations ran
+            return replace(failed, traceback=stored.traceback)
     return replace(failed, traceback=traceback.decode(errors="replace"))

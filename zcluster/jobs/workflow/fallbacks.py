@@ -3,7 +3,7 @@
 A retry forgets the history, so that it can call a step again that has timed out. That is wrong once a fallback has
 had its effect. So the first call after a timeout leaves a mark, which also outlasts the death of the process:
 
-    outcome/timed out EVENT    a Mark, for the step or sleep that the timeout has cancelled
+    outcome/timed out EVENT    a Mark, for the step or wait that the timeout has cancelled
 
 In later attempts a marked step is not called, and waits for its timeout. A mark is deleted if no step has succeeded
 since, or if the timeout may have failed the attempt; see `note_failure`.
@@ -103,11 +103,12 @@ class Fallbacks:
                 self._last_step,
             )
 
-    def note_timeout(self, name: str, event_name: str, seconds: float = 0.0) -> None:
+    def note_timeout(self, name: str, event_name: str, seconds: float = 0.0, *, is_quiet: bool = False) -> None:
+        """Note that a timeout has cancelled a call. `is_quiet`: the user would not expect a retry to make it again."""
         if self._journal.ending is not None:
             return
         self._unmarked.append(_Timeout(name, event_name, seconds))
-        if event_name in self.kept:
+        if event_name in self.kept and not is_quiet:
             LOGGER.warning(
                 "job %s does not try %r again: it has timed out in an earlier attempt, and a later step may have been "
                 "its fallback. To try it again, rename it, or raise zcluster.jobs.Retry after the fallback",

@@ -14,18 +14,21 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
+from msgspec.structs import replace
+
 from zcluster.base.raising import drop_traceback
 from zcluster.coordination.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
 from zcluster.jobs.model.request import CLOCK, check_size
-from zcluster.jobs.model.transitions import Version, Write, add_write
+from zcluster.jobs.model.transitions import Restarted, Version, Write, add_write
 
 if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
     from zcluster.jobs.workflow.branches.timeline import Timeline
+    from zcluster.jobs.workflow.child_results import FanOut
     from zcluster.jobs.workflow.fallbacks import Fallbacks
 
 T = TypeVar("T")
@@ -45,6 +48,14 @@ class Suspend(BaseException):
     def __init__(self, wait: Wait | None = None) -> None:
         super().__init__("the job waits, and will run again from its beginning")
         self.wait = wait
+
+
+class Restart(Suspend):
+    """Ends a run whose job is to begin again."""
+
+    def __init__(self, outcome: Restarted) -> None:
+        super().__init__()
+        self.outcome = outcome
 
 
 class Replaced(BaseException):
@@ -99,9 +110,12 @@ class Journal:
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
         fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
+        fan_out: the children whose results are outstanding. It is set likewise.
+        enclosures: name -> the step in whose function this run has used that name, if it has in any.
     """
 
     fallbacks: Fallbacks
+    fan_out: FanOut
     has_data = False
     early_kinds: frozenset[str] = frozenset()
     has_received = False
@@ -121,6 +135,7 @@ class Journal:
         self.failed_children: dict[str, tuple[str, str]] = {}
         self.in_flight: set[object] = set()
         self.places: set[str] = set()
+        self.enclosures: dict[str, str] = {}
         self._claim = claim
 
     @cached_property
@@ -134,6 +149,22 @@ class Journal:
     def read(self, make_steps: Callable[[], Steps[T]]) -> T:
         """Carry out steps that only read, and return their result."""
         return patiently(lambda: run(self.connect().kv, make_steps()))
+
+    def signals(self) -> set[str]:
+        """Return the names of the job's signals that are set."""
+        prefix = self.keys.signal(self.data.ref, "")
+        return {key.removeprefix(prefix) for key in patiently(lambda: self.connect().kv.list(prefix))}
+
+    def stored_enclosure(self, name: str) -> str:
+        """Return the step in whose function an earlier run has stored this one, or an empty string."""
+        stored = self.outcomes.get(f"inside {name}")
+        return "" if stored is None else stored.value.decode()
+
+    def is_cancelled(self) -> bool:
+        """Return whether the job has been cancelled since this run began."""
+        value = self.get(self.keys.jobs + self.id)
+        record = None if value in (None, self._claim) else records.JOB.try_read(value or b"")
+        return record is not None and (record.state == "cancelled" or records.is_being_cancelled(record))
 
     def is_replay(self) -> bool:
         """Return whether an earlier run of this job has stored a step or has waited."""
@@ -167,7 +198,8 @@ class Journal:
     def _attempt_name(self) -> str:
         record = self.record  # a retry changes one of these fields
         deferrals = f"+{record.deferrals}" if record.deferrals else ""
-        return f"{record.queued:x} {record.failures}{deferrals}"
+        undoing = "" if record.undoing is None else f"u{record.undoing.failures}"
+        return f"{record.queued:x} {record.failures}{deferrals}{undoing}"
 
     @cached_property
     def epoch(self) -> str:
@@ -176,6 +208,8 @@ class Journal:
         A halt stores its epoch in the outcome "halt ATTEMPT". The next attempt claims that in "heir ATTEMPT".
         """
         own = self._attempt_name
+        if self.record.undoing is not None:
+            return own
         for name, halt in list(self.outcomes.items()):
             if halt.kind != "halt" or name == f"halt {own}":
                 continue
@@ -268,6 +302,20 @@ class Journal:
             self.end(Suspend())
         return stored is not None
 
+    def step_write(self, name: str, kind: str, value: bytes, began: int = 0) -> Write:
+        """Return the write that stores a step of this job, with the name of the step that encloses it."""
+        write = step_write(self.data.steps + name, kind, value, began)
+        if outer := self.enclosures.get(name):
+            inside = step_write(f"{self.data.outcomes}inside {name}", "inside", outer.encode())
+            return replace(write, others=((inside.key, inside.value),))
+        return write
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """Log a warning, unless a run of this job has logged one on this subject."""
+        if f"warned {subject}" not in self.outcomes:
+            LOGGER.warning("%s", text)
+            self.store_outcome(f"warned {subject}", "warned", b"")
+
     def store_outcome(self, name: str, kind: str, value: bytes, began: int = 0) -> None:
         """Store a fact that later runs must see too, other than a finished step, and add it to `outcomes`."""
         self.commit(step_write(self.data.outcomes + name, kind, value, began))
@@ -306,6 +354,11 @@ class Journal:
         if self.before_wait is not None:
             self.before_wait()
         self.end(Suspend(wait))
+
+    def restart(self, outcome: Restarted) -> NoReturn:
+        if self.before_wait is not None:
+            self.before_wait()
+        self.end(Restart(outcome))
 
     def halt(self, error: Exception) -> NoReturn:
         """Fail the job in such a way that a retry continues on the same path."""

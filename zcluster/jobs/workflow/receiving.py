@@ -3,58 +3,114 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from zcluster.jobs.calls import messages
 from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records
+from zcluster.jobs.model.records import Wait
 from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.model.transitions import Write
-from zcluster.jobs.values import NONE
-from zcluster.jobs.workflow.journal import LOGGER, Journal, step_write
+from zcluster.jobs.values import NONE, decode_plain
+from zcluster.jobs.workflow.journal import LOGGER, Journal
 
 
-def receive(journal: Journal, name: str, number: int, wait: Callable[[], None]) -> bytes:
-    """Move the oldest value of a name into the step of this `receive`, and return it.
+class ReceiveCall:
+    """One call of `receive`. It is an `Arrival`.
 
     Args:
-        number: counts the run's calls of `receive` with this name, from 1.
-        wait: is called if there is no value. It ends the run, or returns if the timeout is over.
-
-    Returns:
-        The encoded value, or an encoded None after the timeout.
+        number: counts the run's calls with this name, from 1.
+        keeps: senders are to add their values even if this call times out or is cancelled.
     """
-    step_key = journal.data.steps + messages.step_name(name, number)
-    while True:
-        removal = _oldest(journal, name, number)
+
+    look_interval = 0
+
+    def __init__(self, journal: Journal, name: str, number: int, keeps: bool) -> None:
+        self.name = messages.step_name(name, number)
+        self.event_name = f"receive {number} {name}"
+        self.wait = Wait(name, records.sent_signal(name), call=number - 1)
+        self._journal = journal
+        self._signal = name
+        self._number = number
+        self._keeps = keeps
+        self._mark_key = journal.data.repeated + name
+        self._is_prepared = False
+
+    def ended_at(self) -> int | None:
+        stored = self._journal.steps.get(self.name)
+        return None if stored is None else stored.at
+
+    def prepare(self) -> None:
+        """Do nothing: a replay need not read the store for a call that was cancelled."""
+
+    def arrived_at(self) -> int | None:
+        removal = self._look()
         if removal.expected is None:
-            if number > 1 and _maybe_reset_signal(journal, name):
-                continue  # a value may have come before the signal was deleted
-            wait()
-        value = removal.expected or NONE
-        if journal.commit(step_write(step_key, "receive", value), removal):
-            return value
+            return None
+        return messages.sent_at(removal.key) if removal.key.startswith(self._journal.data.later_messages) else 0
 
+    def take(self, wait: Callable[[], None]) -> Any:
+        """Return the value of this call's step. A new call moves the oldest value there, or None after the timeout."""
+        journal = self._journal
+        if stored := journal.steps.get(self.name):
+            return decode_plain(stored.value)
+        while True:
+            removal = self._look()
+            if removal.expected is None:
+                wait()
+            value = removal.expected or NONE
+            if journal.commit(journal.step_write(self.name, "receive", value), removal):
+                return decode_plain(value)
 
-def _oldest(journal: Journal, name: str, number: int) -> Write:
-    """Return the write that removes the next value. Its `expected` is that value, or None if there is none."""
-    if number > 1:
-        later = journal.read(lambda: listing(f"{journal.data.later_messages}{name}\t", limit=1))
-        for key, value in later.items():
+    def _look(self) -> Write:
+        """Return the write that removes the next value. If there is none, the next one will set the signal."""
+        if self._keeps and not self._is_prepared:
+            self._is_prepared = True
+            if self._journal.get(self._mark_key) is None:
+                self._reset_signal(None)
+        while True:
+            removal = self._oldest()
+            if removal.expected is not None or (self._number == 1 and not self._keeps):
+                return removal
+            mark = self._journal.get(self._mark_key)
+            if mark is not None and self._journal.get(self._signal_key()) is None:
+                return removal
+            self._reset_signal(mark)  # a value may come before that, so look again
+
+    def _oldest(self) -> Write:
+        """Return the write that removes the next value. Its `expected` is that value, or None if there is none."""
+        if self._keeps:  # no call before this one need have taken the first value
+            first = self._first()
+            return first if first.expected is not None else self._later() or first
+        if self._number == 1:
+            return self._first()
+        return self._later() or self._first()
+
+    def _first(self) -> Write:
+        key = self._journal.data.messages + self._signal
+        return Write(key, self._journal.get(key), None)
+
+    def _later(self) -> Write | None:
+        prefix = f"{self._journal.data.later_messages}{self._signal}\t"
+        for key, value in self._journal.read(lambda: listing(prefix, limit=1)).items():
             return Write(key, value, None)
-    key = journal.data.messages + name
-    return Write(key, journal.get(key), None)
+        return None
 
+    def _signal_key(self) -> str:
+        return self._journal.keys.signal(self._journal.data.ref, self.wait.signal)
 
-def _maybe_reset_signal(journal: Journal, name: str) -> bool:
-    """Delete the signal of the values that have been received, and tell senders that further ones are expected."""
-    signal = journal.keys.signal(journal.data.ref, records.sent_signal(name))
-    key = journal.data.repeated + name
-    mark = journal.get(key)
-    if mark is not None and journal.get(signal) is None:
-        return False
-    # The mark changes each time, so a delayed copy of this write cannot delete a later signal.
-    journal.commit(Write(key, mark, b"%d" % CLOCK.read(), others=((signal, None),)))
-    return True
+    def _reset_signal(self, mark: bytes | None) -> None:
+        """Delete the signal of the values that have been received, and tell senders that further ones are expected."""
+        journal = self._journal
+        # The mark changes each time, so a delayed copy of this write cannot delete a later signal.
+        journal.commit(Write(self._mark_key, mark, b"%d" % CLOCK.read(), others=((self._signal_key(), None),)))
+        if mark is None and journal.get(journal.data.refused + self._signal) is not None:
+            LOGGER.warning(
+                "job %s receives %r again, but a value was refused after the first timeout, and is lost. To keep "
+                "such values, use receive(..., keep=True) or run.aio.receive",
+                journal.id,
+                self._signal,
+            )
 
 
 def warn_of_unreceived(journal: Journal) -> None:

@@ -16,15 +16,14 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import datetime, timedelta
-from functools import partial
+from datetime import datetime
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, TypeVar, Unpack, overload
 
 from zcluster.base.types import SECOND
 from zcluster.errors import (
     Conflict,
     InvalidInput,
-    JobFailed,
     LimitReached,
     NoQuorum,
     Timeout,
@@ -33,18 +32,23 @@ from zcluster.errors import (
 )
 from zcluster.jobs.calls import messages, room
 from zcluster.jobs.model import records
-from zcluster.jobs.model.info import failure, job_info
-from zcluster.jobs.model.records import ENDED, JobRecord, QueueKeys, Wait
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options
-from zcluster.jobs.model.transitions import add_write
-from zcluster.jobs.options import Duration, checked_duration, checked_name, checked_time
-from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
-from zcluster.jobs.workflow import children, deadlines, parameters, receiving
+from zcluster.jobs.model.transitions import Restarted, add_write
+from zcluster.jobs.options import Duration, checked_flag, checked_name
+from zcluster.jobs.values import NONE, decode_plain, signature_of
+from zcluster.jobs.workflow import children, compensations, deadlines, parameters, restarting, step_retries, waits
+from zcluster.jobs.workflow.aio import AsyncWaits
+from zcluster.jobs.workflow.call_site import Use, use_of_result
+from zcluster.jobs.workflow.child_results import ChildName, FanOut, ResultCall
 from zcluster.jobs.workflow.fallbacks import Fallbacks
-from zcluster.jobs.workflow.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, enclosing_step, step_write
-from zcluster.jobs.workflow.steps import Call, StepCall, reading
+from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
+from zcluster.jobs.workflow.progress import Progress, result_of
+from zcluster.jobs.workflow.receiving import ReceiveCall
+from zcluster.jobs.workflow.step_names import StepNames
+from zcluster.jobs.workflow.step_retries import RetriedStep, StepOptions
+from zcluster.jobs.workflow.steps import Call, StepCall, enclosing_tries
+from zcluster.jobs.workflow.unawaited import UnawaitedSteps
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
-from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -56,8 +60,6 @@ T = TypeVar("T")
 
 TRANSACTION_TIMEOUT_S: Final = 86_400.0
 FULL_STORE_PAUSE_S: Final = 1.0
-PROGRESS_TIMEOUT_S: Final = 1.0
-PROGRESS_PAUSE_S: Final = 10.0
 
 current: Final[ContextVar[Run]] = ContextVar("zcluster.jobs.current")
 
@@ -78,14 +80,6 @@ class EndedSleep(Coroutine[Any, Any, None]):
         pass
 
 
-def _remaining(what: str, value: Duration | datetime) -> int:
-    """Return the nanoseconds of a wait. A time in the past is over: `date - now` has become negative on waking."""
-    if isinstance(value, datetime):
-        return max(0, checked_time(what, value) - time.time_ns())
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    return 0 if isinstance(seconds, int | float) and seconds < 0 else checked_duration(what, value)
-
-
 class Run:
     """One run of a job, from `zcluster.current_job()`. The name of a step may be used once in a run.
 
@@ -94,7 +88,6 @@ class Run:
         attempt: 1 for the first attempt. Waking from a sleep or a wait is not a new attempt.
     """
 
-    _progress_at = 0.0
     _job_function: Callable[..., Any] | None = None
 
     def __init__(self, journal: Journal) -> None:
@@ -105,10 +98,29 @@ class Run:
         self._journal = journal
         self._uncommitted = UncommittedSteps(journal)
         self._preparing = threading.Lock()
-        self._used: set[str] = set()
-        self._calls: dict[str, int] = {}  # name -> the calls of that step, or of that child's `result`, so far
-        self._received: dict[str, int] = {}  # name -> the calls of `receive` so far
         self._unfinished_lines: dict[tuple[int, int], str] = {}  # the text since a newline, by thread and stream
+
+    # Most jobs are no workflows, and need none of these.
+    @cached_property
+    def _names(self) -> StepNames:
+        return StepNames(self._journal, self._uncommitted)
+
+    @cached_property
+    def _progress(self) -> Progress:
+        return Progress(self._journal)
+
+    @cached_property
+    def _unawaited(self) -> UnawaitedSteps:
+        return UnawaitedSteps(self._journal)
+
+    @cached_property
+    def _compensations(self) -> compensations.Registrations:
+        return compensations.Registrations(self._journal)
+
+    @property
+    def aio(self) -> AsyncWaits:
+        """The waits for an `async def`: `await run.aio.sleep(...)`, `receive(...)` and `result(child)`."""
+        return AsyncWaits(self)
 
     @property
     def enqueued_at(self) -> float:
@@ -132,25 +144,14 @@ class Run:
     def progress(self, value: object) -> None:
         """Store any plain value, such as 0.4 or {"rows": 1200}, as the job's `info().progress`.
 
-        Each call is one write. Reports are dropped while the store is unavailable or full.
+        Each call is one write. Reports are dropped while the store is unavailable or full, and while a workflow
+        replays what earlier runs have done.
 
         Raises:
             WrongType: The value is not plain data, and so cannot be stored.
             TooLarge: The value exceeds `value_bytes_max`.
         """
-        journal = self._journal
-        data = journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
-        if monotonic() < self._progress_at:
-            return
-        transaction = journal.transaction()
-        transaction.put(journal.data.progress, data)
-        try:
-            if not transaction.commit(PROGRESS_TIMEOUT_S):
-                journal.end(Replaced())
-        except (Timeout, Unknown):
-            pass  # a slow store may still apply it, and has held this run up for long enough
-        except UNAVAILABLE:
-            self._progress_at = monotonic() + PROGRESS_PAUSE_S
+        self._progress.report(value)
 
     # -- steps --------------------------------------------------------------------------------------------------------
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -162,85 +163,175 @@ class Run:
         An exception of the function is passed on. A result that cannot be stored, or that no longer fits the code after
         a deploy, fails the job past any handler.
         """
+        call = self._prepare_step(name, function, args, kwargs)
+        result: T = self._hand_out(name, call, use_of_result()) if inspect.iscoroutinefunction(function) else call()
+        return result
+
+    def _prepare_step(
+        self, name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Callable[[], Any]:
+        """Reserve the name of a step, and return a function that runs or replays it, or makes its coroutine."""
         self._check_step(name, function)
         self._begin(name, "step")
-        journal, timeline = self._journal, self._journal.timeline
+        journal, names = self._journal, self._names
         bound = partial(function, *args, **kwargs)
         signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
-        call = StepCall(journal, name, self._count_call(name), self._used, bound, signature, self._uncommitted)
-        result: Any
+        call = StepCall(journal, name, names.count_call(name), names.used, bound, signature, self._uncommitted)
+        if call.ended_at() is None:
+            self._progress.catch_up()
         if inspect.iscoroutinefunction(function):
             from zcluster.jobs.workflow.branches import awaiting
 
-            result = awaiting.step(call)
-            if timeline is not None and timeline.is_in_body():
-                timeline.unawaited.add(result)
+            return partial(awaiting.step, call)
+        if journal.timeline is None:
+            call.warn_if_concurrent()
         else:
-            if timeline is not None:
-                from zcluster.jobs.workflow.branches import awaiting
+            from zcluster.jobs.workflow.branches import awaiting
 
-                awaiting.before_blocking_step(timeline, call)
-            else:
-                call.warn_if_concurrent()
-            result = call.run()
-        typed: T = result
-        return typed
+            awaiting.before_blocking_step(journal.timeline, call)
+        return call.run
+
+    def _hand_out(self, name: str, begin: Callable[[], Coroutine[Any, Any, Any]], use: Use) -> Any:
+        """Return the coroutine of an async function's step."""
+        return self._unawaited.hand_out(name, begin, use)
 
     def _check_step(self, name: str, function: object) -> None:
         if not callable(function):
             raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
 
+    def _back_off(self, step: str, duration: int) -> None:
+        """Wait before the next try of a step."""
+        name = self._begin_back_off(step)
+        if duration:
+            waits.sleep(self._journal, name, duration)
+
+    async def _back_off_async(self, step: str, duration: int) -> None:
+        name = self._begin_back_off(step)
+        if duration:
+            await self._sleep_async(name, duration)
+
+    def _begin_back_off(self, step: str) -> str:
+        """Free the names that a failed try has used inside a step, and return that of the sleep before the next."""
+        self._enter()
+        self._names.free_inside(step)
+        name = records.backoff_step(step, f"{self._journal.epoch} {self._names.calls[step]}{enclosing_tries.get()}")
+        self._progress.passed(name)
+        return name
+
+    def undo(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Register a compensation: a call that is made if the job fails for good or is cancelled.
+
+        Compensations run newest first, before the job ends. One that raises an exception is tried again until it
+        succeeds or raises `Abort`. The call is stored as a pickle; if that is impossible, the job fails.
+
+        Raises:
+            InvalidInput: The name comes twice, or the caller is a compensation.
+        """
+        call = compensations.checked_call(name, function, args, kwargs)
+        self._refuse_in_compensation("undo")
+        self._enter()
+        self._compensations.add(name, call)
+
+    def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """End this run, and begin the job again with these arguments, an empty history and all its retries.
+
+        It keeps its id, options and unreceived messages. Its compensations are dropped, and its children go on alone.
+
+        Raises:
+            WrongType, TooLarge: as for `Jobs.enqueue`.
+        """
+        journal = self._journal
+        self._refuse_in_compensation("restart")
+        assert self._job_function is not None
+        signature = signature_of(self._job_function)
+        arguments = journal.check_size(signature.encode_arguments(args, kwargs), "the arguments of the restart have")
+        self._enter()
+        self._unawaited.check_at_return()
+        journal.restart(Restarted(arguments, " ".join(signature.positional_names)))
+
+    def _refuse_in_compensation(self, call: str) -> None:
+        if self._journal.record.undoing is not None:
+            raise InvalidInput(f"a compensation cannot call run.{call}, because its job is about to end")
+
+    # -- waits --------------------------------------------------------------------------------------------------------
     def sleep(self, name: str, seconds: Duration | datetime) -> Awaitable[None]:
         """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
 
-        A time in the past is over at once. In an `async def`, await the call; other branches go on meanwhile.
+        A time in the past is over at once. In an `async def`, await `run.aio.sleep` instead.
         """
-        duration = _remaining("the time of a sleep", seconds)
+        duration = waits.remaining("the time of a sleep", seconds)
         self._begin(name, "sleep")
-        return self._sleep(name, duration)
+        return self._sleep(name, duration, use_of_result())
 
-    def _sleep(self, name: str, duration: int) -> Coroutine[Any, Any, None]:
-        journal = self._journal
-
-        def block() -> None:
-            self._reach(Wait(name))
-            if name not in journal.steps:
-                self._wait(Wait(name), duration)
-                journal.commit(step_write(journal.data.steps + name, "sleep", NONE))
-
-        if journal.timeline is not None and journal.timeline.is_in_body():
+    def _sleep(self, name: str, duration: int, use: Use) -> Coroutine[Any, Any, None]:
+        timeline = self._journal.timeline
+        if timeline is not None and timeline.is_in_body():
             from zcluster.jobs.workflow.branches.awaiting import SleepCall
 
-            return SleepCall(journal.timeline, name, duration, block).begin(self._job_function)
-        block()
+            return SleepCall(timeline, name, duration).begin(use)
+        waits.sleep(self._journal, name, duration)
         return EndedSleep()
 
-    def receive(self, name: str, timeout: Duration | datetime | None = None) -> Any:
+    async def _sleep_async(self, name: str, duration: int) -> None:
+        from zcluster.jobs.workflow.branches import awaiting
+
+        if timeline := awaiting.timeline_for_wait(self._journal, name):
+            await awaiting.SleepCall(timeline, name, duration).wait()
+        else:
+            waits.sleep(self._journal, name, duration)
+
+    def receive(self, name: str, timeout: Duration | datetime | None = None, *, keep: bool = False) -> Any:
         """Return the next value of `job.send(name, value)`, or None after `timeout`. Waits as `sleep` does.
 
         The value may have been sent at any earlier time. Unlike other steps, this one may be repeated under its name,
-        and then returns the values in the order of sending. In an `async def`, the wait holds up all branches.
+        and then returns the values in the order of sending. In an `async def`, await `run.aio.receive` instead.
+
+        Args:
+            keep: after the timeout, `send` keeps a value for the next call, instead of returning False.
 
         Raises:
             InvalidInput: a name is received more than once, and at least once inside the function of a step.
         """
-        duration = None if timeout is None else _remaining("timeout", timeout)
-        journal = self._journal
-        number = self._received.get(checked_name("the name of a signal", name), 0) + 1
+        duration = waits.remaining_timeout(timeout)
+        if use_of_result() is Use.AWAITED:
+            self._refuse_await(f"run.receive({name!r})", f"run.aio.receive({name!r})")
+        return self._receive(name, duration, checked_flag("keep", keep))
+
+    def _refuse_await(self, call: str, awaitable: str) -> NoReturn:
+        """Fail the job now, and not with a TypeError after its wait."""
+        self._enter()
+        self._journal.halt(WrongType(f"{call} cannot be awaited; write `await {awaitable}`, deploy, and retry the job"))
+
+    def _receive(self, name: str, timeout: int | None, keep: bool) -> Any:
+        return waits.take(self._journal, self._begin_receive(name, keep), timeout)
+
+    async def _receive_async(self, name: str, timeout: int | None) -> Any:
+        call = self._begin_receive(name, keep=True)
+        if not enclosing_step.get():
+            self._journal.fallbacks.note_call(call.name)
+        return await self._await_arrival(call, timeout)
+
+    async def _await_arrival(self, arrival: waits.Arrival, timeout: int | None) -> Any:
+        from zcluster.jobs.workflow.branches import awaiting
+
+        if timeline := awaiting.timeline_for_wait(self._journal, arrival.wait.step):
+            return await awaiting.arrival(timeline, arrival, timeout)
+        return waits.take(self._journal, arrival, timeout)
+
+    def _begin_receive(self, name: str, keep: bool) -> ReceiveCall:
+        journal, names = self._journal, self._names
+        number = names.received.get(checked_name("the name of a signal", name), 0) + 1
         if number == 1:
-            value = self._begin(name, "receive")
+            self._begin(name, "receive")
         else:
             self._enter()
-            stored = journal.steps.get(messages.step_name(name, number))
-            value = None if stored is None else stored.value
+            self._note_step(messages.step_name(name, number))
         self._check_counted(name, number)
-        self._received[name] = number
+        names.received[name] = number
         journal.has_received = True
-        wait = Wait(name, records.sent_signal(name), call=number - 1)
-        self._reach(wait)
-        if value is None:
-            value = receiving.receive(journal, name, number, partial(self._wait, wait, duration))
-        return decode_plain(value)
+        if keep or journal.record.generation:
+            names.kept.add(name)
+        return ReceiveCall(journal, name, number, name in names.kept)
 
     def _check_counted(self, name: str, number: int) -> None:
         """Refuse a repeated `receive` that later runs would count differently, because they skip a step's function."""
@@ -259,11 +350,14 @@ class Run:
         if step and earlier is None:
             journal.store_outcome(outcome, "enclosure", step.encode())
 
-    def options(self, **chosen: Unpack[EnqueueOptions]) -> ChildOptions:
-        """Return a view whose `enqueue` gives a child these options, which are those of `Jobs.options`.
+    # -- children and transactions ------------------------------------------------------------------------------------
+    def options(self, **chosen: Unpack[RunOptions]) -> ChildOptions:
+        """Return a view with options for its `step` or its `enqueue`.
 
-        If another job of the same function has the `id` or `unique` text, it stands in for the child. A `delay` that
-        has become negative counts as 0.
+        A step takes `retries`, `backoff`, `backoff_max`, `jitter` and `retry_on`, as `zcluster.job` does.
+
+        A child takes those of `Jobs.options`. If another job of the same function has the `id` or `unique` text, it
+        stands in for the child. A `delay` that has become negative counts as 0.
 
         Raises:
             InvalidInput, WrongType: an option is unknown or invalid.
@@ -303,7 +397,22 @@ class Run:
             chosen = children.inherit_metadata(chosen, journal.record.metadata)
             stored = children.store(journal, name, children.child_call(target, args, kwargs, chosen))
         queue, child_id = decode_plain(stored)
-        return Child(queue, child_id, partial(self._child_result, name, queue, child_id, signature))
+        journal.fan_out.add(name)
+        child = ChildName(name, queue, child_id, signature)
+        return Child(
+            self, queue, child_id, partial(self._child_result, child), partial(self._child_result_async, child)
+        )
+
+    def _child_result(self, child: ChildName, timeout: int | None) -> Any:
+        return waits.take(self._journal, self._begin_result(child, timeout), timeout)
+
+    async def _child_result_async(self, child: ChildName, timeout: int | None) -> Any:
+        return await self._await_arrival(self._begin_result(child, timeout), timeout)
+
+    def _begin_result(self, child: ChildName, timeout: int | None) -> ResultCall:
+        self._enter()
+        self._progress.passed(result_of(child.step))
+        return ResultCall(self._call_of(child.step), child, self._journal.fan_out, timeout is not None)
 
     @contextmanager
     def transaction(self, name: str) -> Iterator[Transaction]:
@@ -321,13 +430,13 @@ class Run:
         """
         journal = self._journal
         stored, transaction = self._begin(name, "transaction"), journal.transaction()
-        add_write(transaction, step_write(journal.data.steps + name, "transaction", NONE))
+        add_write(transaction, journal.step_write(name, "transaction", NONE))
         try:
             yield transaction
             if len(transaction.otherwise):
                 raise InvalidInput("the transaction of a job has no `otherwise`; catch Conflict instead")
         except Exception:
-            self._used.discard(name)
+            self._names.used.discard(name)
             raise
         with self._call_of(name).attempting():
             if stored is None:
@@ -359,78 +468,12 @@ class Run:
         if journal.get(journal.data.steps + name) is None:
             raise Conflict(f"a comparison of the transaction {name!r} has failed, so nothing was changed")
 
-    # -- children -----------------------------------------------------------------------------------------------------
-    def _child_result(self, name: str, queue: str, child_id: str, signature: Signature, timeout: int | None) -> Any:
-        """Return a child's decoded result, for `Child.result`. Note in the journal whether the child has failed."""
-        try:
-            result = self._child_outcome(name, QueueKeys(queue), child_id, timeout)
-        except JobFailed as error:
-            self._journal.fallbacks.failures.append(error)
-            self._journal.failed_children[name] = (queue, child_id)
-            raise
-        self._journal.failed_children.pop(name, None)
-        with reading(self._journal, f"the child {name!r}"):
-            return signature.decode_result(result, in_workflow=True)
-
-    def _child_outcome(self, name: str, keys: QueueKeys, child_id: str, timeout: int | None) -> bytes:
-        """Return the encoded result of a child, or end the run to wait for it.
-
-        Raises:
-            JobFailed: The child has failed or was cancelled.
-            Timeout: The child has not ended in time.
-        """
-        journal = self._journal
-        self._enter()
-        call = self._call_of(name)
-        self._reach(Wait(name, call=call.number))
-        timed_out, done = f"timeout {call.number} {name}", f"result {name}"
-        if timed_out not in journal.outcomes:
-            call.repeat_failure()
-            if done in journal.outcomes:
-                return journal.outcomes[done].value
-            child = children.load(journal, name, keys, child_id)
-            if child.state in ENDED:
-                result = self._read_outcome(call, keys, child_id, child)
-                journal.store_outcome(done, "result", result)
-                return result
-            if timeout is None:
-                children.check_can_run(journal, name, keys, child)
-            retried = 0 if child.queued == child.created else child.queued
-            wait = Wait(name, records.child_signal(name), call=call.number, retried=retried)
-            self._wait(wait, timeout, children.look_interval(journal, name, child))
-            journal.store_outcome(timed_out, "timeout", NONE)
-        raise Timeout(f"the child {name!r} has not ended in time; it goes on as job {child_id!r}")
-
-    def _read_outcome(self, call: Call, keys: QueueKeys, child_id: str, child: JobRecord) -> bytes:
-        """Return the result of a child that has ended.
-
-        Raises:
-            JobFailed: The child has failed or was cancelled.
-            UnknownJob: The child's result is no longer kept.
-        """
-        data = keys.data(child_id, child)
-        if child.state == "done":
-            result = child.result or self._journal.get(data.result)
-            if result is None:
-                raise children.missing(call.name, child_id)
-            return result
-        traceback = (self._journal.get(data.traceback) or b"").decode(errors="replace")
-        error = failure(job_info(keys.queue, child_id, child, traceback=traceback))
-        call.store_failure(error)
-        raise error
-
     # -- the bookkeeping of steps -------------------------------------------------------------------------------------
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._enter()
-        if checked_name("the name of a step", name) in self._used and self._uncommitted.allow_repeat(name):
-            self._used.discard(name)
-        self._check_unused(name)
-        stored = self._journal.steps.get(name)
-        if stored is not None and stored.kind != kind:
-            message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
-            self._journal.halt(Conflict(message))
-        self._used.add(name)
+        stored = self._names.reserve(name, kind)
+        self._note_step(name)
         if kind != "sleep" and not enclosing_step.get():
             self._journal.fallbacks.note_call(name)
         timeline = self._journal.timeline
@@ -440,17 +483,17 @@ class Run:
                 timeline.wait_for_kept()
         return None if stored is None else stored.value
 
-    def _check_unused(self, name: str) -> None:
-        if checked_name("the name of a step", name) in self._used:
-            raise InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
+    def _note_step(self, name: str) -> None:
+        journal = self._journal
+        self._progress.passed(name)
+        if name not in journal.steps:
+            journal.fan_out.is_collecting = False
+        self._names.total += 1
+        if self._names.total == restarting.LONG_HISTORY:
+            restarting.warn_of_long_history(journal)
 
     def _call_of(self, name: str) -> Call:
-        return Call(self._journal, name, self._count_call(name), self._used)
-
-    def _count_call(self, name: str) -> int:
-        """Count one more call of this step, or of this child's `result`, and return its number in this run, from 1."""
-        self._calls[name] = call = self._calls.get(name, 0) + 1
-        return call
+        return Call(self._journal, name, self._names.count_call(name), self._names.used)
 
     def _enter(self) -> None:
         """Prepare for a step or a wait. The first one makes the job a workflow."""
@@ -460,57 +503,64 @@ class Run:
             if journal.before_wait is None:
                 journal.load()
                 journal.fallbacks = Fallbacks(journal)
+                journal.fan_out = FanOut(journal)
+                _ = self._names, self._progress, self._unawaited, self._compensations  # before threads can race
                 if self._job_function is not None:
                     parameters.keep(journal, signature_of(self._job_function))
                 journal.before_wait = self._before_wait
         if journal.timeline is not None:
             journal.timeline.enter()
+        self._unawaited.check_discarded()
 
-    # -- waits that hold up the whole workflow ------------------------------------------------------------------------
-    def _reach(self, wait: Wait) -> None:
-        """Note that the run has come to a wait, whether or not it is over."""
-        journal, place = self._journal, deadlines.place_of(wait)
-        journal.places.add(place)
-        journal.flush_history()
-        if journal.timeline is not None:
-            journal.timeline.reach_blocking_wait(place)
-
-    def _wait(self, wait: Wait, duration: int | None, interval: int = 0) -> None:
-        """End the run in order to wait, unless the time of this wait is over. See `deadlines.remaining_wait`."""
-        journal = self._journal
-        remaining = deadlines.remaining_wait(journal, wait, duration, interval)
-        if remaining is None:
-            return
-        timeline = journal.timeline
-        if timeline is not None:
-            timeline.refuse_late_wait()
-            timeline.begin_blocking_wait(deadlines.place_of(wait))
-        if timeline is not None and timeline.has_timeouts():
-            LOGGER.warning(
-                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s",
-                wait.step,
-                "use that call's own `timeout`" if wait.signal else "await the sleep, outside any step",
-            )
-        journal.suspend(remaining)
+    def _release(self) -> None:
+        """Let go of the run's data once its outcome is known."""
+        if self._journal.before_wait is not None:
+            self._unawaited.release()
+        self._journal.release()
 
     def _before_wait(self) -> None:
         deadlines.keep_displaced(self._journal)
         self._uncommitted.note_wait()
 
 
-class ChildOptions:
-    """The options for children of a workflow, from `Run.options`."""
+class RunOptions(EnqueueOptions, StepOptions, total=False):
+    """The keywords of `Run.options`."""
 
-    def __init__(self, run: Run, chosen: Options) -> None:
+
+class ChildOptions:
+    """The options for steps or children of a workflow, from `Run.options`."""
+
+    def __init__(self, run: Run, chosen: Options, for_steps: Mapping[str, Any] | None = None) -> None:
         self._run = run
         self._chosen = chosen
+        self._for_steps = for_steps or {}
 
-    def options(self, **chosen: Unpack[EnqueueOptions]) -> ChildOptions:
+    def options(self, **chosen: Unpack[RunOptions]) -> ChildOptions:
         """Return a view with further options. See `Run.options`."""
-        delay = chosen.get("delay")
-        if delay is not None:
-            chosen["delay"] = _remaining("delay", delay) / SECOND
-        return ChildOptions(self._run, self._chosen.updated(chosen))
+        for_children: dict[str, Any] = dict(chosen)
+        for_steps = {name: for_children.pop(name) for name in step_retries.DEFAULTS if name in chosen}
+        if for_children.get("delay") is not None:
+            for_children["delay"] = waits.remaining("delay", for_children["delay"]) / SECOND
+        return ChildOptions(self._run, self._chosen.updated(for_children), {**self._for_steps, **for_steps})
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `Run.step`, and call the function again if it raises an exception. A back-off occupies no worker.
+
+        The exception of the last try is passed on. `Abort` and `Retry` are passed on at once.
+
+        Raises:
+            InvalidInput, WrongType: an option is invalid, or is one for children.
+        """
+        run = self._run
+        if self._chosen != NO_OPTIONS:
+            raise WrongType(
+                f"a step takes only the options {', '.join(step_retries.DEFAULTS)}; the others are for enqueue"
+            )
+        spec = step_retries.checked(self._for_steps)
+        step = RetriedStep(run, name, spec, partial(run._prepare_step, name, function, args, kwargs))
+        is_async = inspect.iscoroutinefunction(function)
+        result: T = run._hand_out(name, step.call_async, use_of_result()) if is_async else step.call()
+        return result
 
     @overload
     def enqueue(
@@ -527,28 +577,42 @@ class ChildOptions:
             WrongType, TooLarge, InvalidInput: as for `Jobs.enqueue`.
             Conflict: the `id` or `unique` text belongs to the workflow itself, or to a job of another function.
         """
+        for option in self._for_steps:
+            raise WrongType(f"a child has no option {option!r}; give it to @zcluster.job")
         return self._run._enqueue(name, function, args, kwargs, self._chosen)
 
 
 class Child(Generic[T]):
     """A job that a workflow has enqueued with `Run.enqueue`. `id` and `queue` identify it for `client.jobs.get`."""
 
-    def __init__(self, queue: str, job_id: str, result: Callable[[int | None], T]) -> None:
+    def __init__(
+        self,
+        run: Run,
+        queue: str,
+        job_id: str,
+        result: Callable[[int | None], T],
+        result_async: Callable[[int | None], Awaitable[T]],
+    ) -> None:
         self.queue = queue
         self.id = job_id
+        self._run = run
         self._result = result
+        self._result_async = result_async
 
     def result(self, timeout: Duration | datetime | None = None) -> T:
         """Return the child's result. Until it has one, the workflow waits as in `Run.sleep`.
 
-        If the child's failure makes the workflow fail, a retry of the workflow retries the child.
+        If the child's failure makes the workflow fail, a retry of the workflow retries the child. In an
+        `async def`, await `run.aio.result(child)` instead.
 
         Raises:
             JobFailed, JobCancelled: the child has no result.
             Timeout: it has not ended in time, and goes on.
             Conflict: it has the workflow's `key`, and so cannot begin before the workflow has ended.
         """
-        return self._result(None if timeout is None else _remaining("timeout", timeout))
+        if use_of_result() is Use.AWAITED:
+            self._run._refuse_await("child.result()", "run.aio.result(child)")
+        return self._result(waits.remaining_timeout(timeout))
 
     def __repr__(self) -> str:
         return f"<zcluster child job {self.id!r}>"

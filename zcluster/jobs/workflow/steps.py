@@ -2,6 +2,7 @@
 
     step/NAME                          the result, as `values` encodes it
     outcome/exact NAME                 a pickle of the result, if that encoding loses a type such as a tuple
+    outcome/inside NAME                the name of the step in whose function it was called
     outcome/failure EPOCH CALL NAME    the exception of the step's Nth call in a run
 
 A step that has succeeded never looks like a failed one. If its result cannot be stored or read, the job is halted.
@@ -10,9 +11,11 @@ A step that has succeeded never looks like a failed one. If its result cannot be
 from __future__ import annotations
 
 import inspect
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -20,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from zcluster import tracing
+from zcluster.base.raising import origins
 from zcluster.coordination import values as pickles
 from zcluster.databases.watching import watch_writes
 from zcluster.databases.writes import Block
@@ -27,10 +31,13 @@ from zcluster.errors import TooLarge, WrongType
 from zcluster.jobs.model import records
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
-from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, enclosing_step, step_write
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
+
+enclosing_tries: Final[ContextVar[str]] = ContextVar("zcluster.jobs.tries", default="")
+"""The numbers of the current tries of the enclosing steps, if they are retried. Each try has its own inner failures."""
 
 
 class Encoded(NamedTuple):
@@ -76,6 +83,14 @@ def _warn_of_lost_order(function: str) -> None:
     )
 
 
+def _is_interrupted() -> bool:
+    """Return whether the caller handles an interruption, or an exception of the clean-up after one."""
+    error = sys.exception()
+    if error is None:
+        return False
+    return any(not isinstance(origin, (Exception, *ENDINGS)) for origin in origins(error))
+
+
 @dataclass(eq=False)
 class Call:
     """One try of something that may fail: a step, a transaction, or the `result` of a child.
@@ -84,6 +99,7 @@ class Call:
         number: counts the calls with this name in a run, from 1.
         used_names: the names that the run may not use again.
         began: the time at which it was last attempted.
+        is_clean_up: it is made while an interruption, such as a cancellation, passes through the workflow.
     """
 
     journal: Journal
@@ -91,10 +107,12 @@ class Call:
     number: int
     used_names: set[str]
     began: int = field(default=0, init=False)
+    tries: str = field(default_factory=enclosing_tries.get, init=False)
+    is_clean_up: bool = field(default_factory=_is_interrupted, init=False)
 
     @property
     def failure_name(self) -> str:
-        return f"failure {self.journal.epoch} {self.number} {self.name}"
+        return f"failure {self.journal.epoch} {self.number}{self.tries} {self.name}"
 
     def repeat_failure(self) -> None:
         """Raise the exception that an earlier run has stored for this call, if there is one since the last retry."""
@@ -106,9 +124,23 @@ class Call:
                 error = load_exception(stored.value)
             raise error
 
+    def is_after_cancellation(self) -> bool:
+        """Return whether this call cleans up after the job was cancelled. It stores nothing, so that the rest runs."""
+        if not self.is_clean_up or not self.journal.is_cancelled():
+            return False
+        LOGGER.warning(
+            "job %s was cancelled, so its step %r is not stored, and the clean-up ends with the process. To make a "
+            "clean-up certain, register it with run.undo",
+            self.journal.id,
+            self.name,
+        )
+        return True
+
     def store_failure(self, error: Exception) -> None:
         from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
 
+        if self.is_after_cancellation():
+            return
         size_bytes_max = min(PICKLE_BYTES_MAX, self.journal.value_bytes_max) - FAILURE_HEADER_BYTES
         self.journal.flush_history()  # the step may have failed because it was cancelled
         self.journal.store_outcome(self.failure_name, "failure", dump_exception(error, size_bytes_max), self.began)
@@ -187,15 +219,17 @@ class StepCall(Call):
     def store(self, result: object) -> None:
         """Store the function's result, once its SQL writes are committed."""
         journal, name = self.journal, self.name
+        if self.is_after_cancellation():
+            return
         try:
             encoded = encode_result(name, self.signature, result)
             journal.check_size(encoded.value + encoded.pickle, f"the result of step {name!r} has")
         except (WrongType, TooLarge) as error:
             journal.halt(error)
-        write = step_write(journal.data.steps + name, "step", encoded.value, self.began)
+        write = journal.step_write(name, "step", encoded.value, self.began)
         if encoded.pickle:
             exact = step_write(f"{journal.data.outcomes}exact {name}", "exact", encoded.pickle)
-            write = replace(write, others=((exact.key, exact.value),))
+            write = replace(write, others=(*write.others, (exact.key, exact.value)))
         assert self._block is not None
         self.uncommitted.store(name, write, self._block)
         self._has_result = True

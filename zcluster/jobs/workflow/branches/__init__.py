@@ -1,8 +1,9 @@
 """Replaying an async workflow whose branches run side by side.
 
 The *body* of a workflow is its code outside the steps, in all of its tasks. asyncio runs the body deterministically,
-except for the order of *events*: the ends of steps, sleeps and timers. So the body gets one event at a time, and only
-when it has nothing left to do. The order is stored before anything that depends on it, and a replay follows it.
+except for the order of *events*: the ends of steps, sleeps and timers, and the arrivals of messages and results. So the
+body gets one event at a time, and only when it has nothing left to do. The order is stored before anything that depends
+on it, and a replay follows it.
 
     step ends ----.                    .--> history (stored)
     sleep ends ---+--> timeline --one--+
@@ -16,8 +17,8 @@ Timeouts, semaphores, queues and task groups need no code here. They do the same
     pauses     the waits during which timers stand still; `origin` finds the workflows in which all waits are such
     timeline   the body's pending tasks, events and timers
     turns      choosing the next event, suspending the run, and winding it down
-    awaiting   the body's side: awaiting a step, a sleep or a thread
-    statements the sleeps that are written without `await`; `reach` finds the source to search
+    awaiting   the body's side: awaiting a step, a sleep, an arrival or a thread
+    listening  the events that wait for a message or a child
     shelter    keeping a step alive while a wait unwinds the tasks around it
 
 A workflow that awaits one thing at a time has no order to keep, and stores no history.

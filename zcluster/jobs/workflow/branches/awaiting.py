@@ -1,9 +1,10 @@
-"""The body's side of an event: awaiting a step, a sleep or a call on another thread."""
+"""The body's side of an event: awaiting a step, a sleep, an arrival or a call on another thread."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -20,15 +21,15 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.records import Wait
 from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.values import NONE, decode_plain
-from zcluster.jobs.workflow import deadlines
-from zcluster.jobs.workflow.branches import statements
+from zcluster.jobs.workflow import deadlines, waits
 from zcluster.jobs.workflow.branches.events import Event, Gate, State
 from zcluster.jobs.workflow.branches.shelter import CoroutineProxy, Sheltered
 from zcluster.jobs.workflow.branches.timeline import Timeline
 from zcluster.jobs.workflow.branches.timers import DELAY_MAX_S, loop_time
 from zcluster.jobs.workflow.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
+from zcluster.jobs.workflow.call_site import Use
 from zcluster.jobs.workflow.deadlines import Span
-from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step, step_write
+from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
 from zcluster.jobs.workflow.steps import StepCall
 from zcluster.tasks import interrupt
 
@@ -216,12 +217,22 @@ class _OrderedStep:
 
 
 # -- sleeps -----------------------------------------------------------------------------------------------------------
+def _set_deadline(timeline: Timeline, event: Event, wait: Wait, duration: int) -> None:
+    journal = timeline.journal
+    timeline.history.flush()
+    deadline = deadlines.of(journal, wait, duration)
+    deadlines.keep(journal, wait, deadline, deadlines.DISPLACED if wait.signal else deadlines.AWAITED)
+    event.wait = replace(wait, until=deadline)
+    if deadlines.has_expired(journal, wait):
+        deadline = min(deadline, time.time_ns())
+    event.when = loop_time(timeline.loop, deadline)
+
+
 @dataclass
 class SleepCall:
     """One call of `Run.sleep` in the body.
 
     Attributes:
-        block: waits as a call without `await` does, and stores the step.
         has_blocked: the workflow was alone at the call, so the time has already passed.
         is_made_up: the time has passed after the call, because the workflow has gone on without awaiting it.
     """
@@ -229,13 +240,18 @@ class SleepCall:
     timeline: Timeline
     name: str
     duration: int
-    block: Callable[[], None]
     has_blocked: bool = False
     is_made_up: bool = False
 
-    def begin(self, job_function: Callable[..., Any] | None) -> Sleep:
+    def block(self) -> None:
+        """Wait as a call without `await` does, and store the step."""
+        waits.sleep(self.timeline.journal, self.name, self.duration)
+
+    def begin(self, use: Use) -> Sleep:
         """Return the awaitable. A workflow that is alone waits at once, since it may never await the call."""
-        if not self.timeline.has_company() or (job_function and statements.is_statement(job_function, self.name)):
+        if use is Use.DISCARDED or not self.timeline.has_company():
+            if use is Use.OTHER and self.duration and self.name not in self.timeline.journal.steps:
+                self._warn_of_holding_up()
             self.block()
             self.has_blocked = True
         return Sleep(self)
@@ -257,7 +273,7 @@ class SleepCall:
         elif self.has_blocked and (stored is None or event.name in timeline.history.begun):
             self._serve_again(event, is_first=stored is None)
         elif stored is None:
-            self._set_deadline(event, Wait(self.name))
+            _set_deadline(self.timeline, event, Wait(self.name), self.duration)
         else:
             timeline.end(event, stored.at)
         timeline.add(event)
@@ -275,35 +291,28 @@ class SleepCall:
             raise asyncio.CancelledError
         if stored is None and not self.has_blocked:
             timeline.history.flush()
-            journal.commit(step_write(journal.data.steps + self.name, "sleep", NONE))
-
-    def _set_deadline(self, event: Event, wait: Wait) -> None:
-        journal = self.timeline.journal
-        self.timeline.history.flush()
-        deadline = deadlines.of(journal, wait, self.duration)
-        deadlines.keep(journal, wait, deadline)
-        event.wait = replace(wait, until=deadline)
-        if deadlines.has_expired(journal, wait):
-            deadline = min(deadline, time.time_ns())
-        event.when = loop_time(self.timeline.loop, deadline)
+            journal.commit(journal.step_write(self.name, "sleep", NONE))
 
     def _outlast_timeouts(self, event: Event) -> None:
         """Make a sleep that has timed out in an earlier attempt end after the pending timeouts of this attempt."""
         record = self.timeline.journal.record
         delays = [timer.delay for timer in self.timeline.timers.pending.values()]
         self.duration += round(min(max(delays, default=0), DELAY_MAX_S) * SECOND)
-        self._set_deadline(event, Wait(self.name, call=record.attempt, retried=record.queued))
+        _set_deadline(self.timeline, event, Wait(self.name, call=record.attempt, retried=record.queued), self.duration)
 
     def _serve_again(self, event: Event, is_first: bool) -> None:
         """Let shorter timeouts and steps end before a sleep that has already passed at its call."""
         if is_first and self.duration and self.timeline.branches:
-            LOGGER.warning(
-                "the sleep %r has held up the branches or timeouts that began after its call; to let it run beside "
-                "them, await it in an `async def` of its own, and pass that to asyncio",
-                self.name,
-            )
+            self._warn_of_holding_up()
         event.is_served = True
-        self._set_deadline(event, Wait(self.name, call=1))
+        _set_deadline(self.timeline, event, Wait(self.name, call=1), self.duration)
+
+    def _warn_of_holding_up(self) -> None:
+        self.timeline.journal.warn_once(
+            "early sleep",
+            f"the sleep {self.name!r} passes at its call, and so holds up the branches or timeouts that begin after "
+            "that; to let it run beside them, use run.aio.sleep",
+        )
 
     def make_up(self, task: asyncio.Task[Any] | None, earlier_timers: int) -> None:
         """Wait for a sleep that `task` has not awaited, and stop that task. Its later timeouts skip the wait."""
@@ -312,7 +321,10 @@ class SleepCall:
             with self.timeline.timers.setting_aside(earlier_timers, task):
                 self.block()
         except Suspend:
-            LOGGER.warning("the sleep %r is not awaited, so the code up to the next step has run early", self.name)
+            LOGGER.warning(
+                "the sleep %r is not awaited, so the code up to the next step has run early; await run.aio.sleep",
+                self.name,
+            )
             if task is not None and task is not asyncio.current_task():
                 task.cancel()
             raise
@@ -349,7 +361,64 @@ class Sleep(CoroutineProxy):
             timeline.dropped.append(self._make_up)
             timeline.wake()
         else:
-            LOGGER.warning("the sleep %r was never awaited, so job %s has skipped it", call.name, timeline.journal.id)
+            LOGGER.warning(
+                "the sleep %r was never awaited, so job %s has skipped it; await run.aio.sleep",
+                call.name,
+                timeline.journal.id,
+            )
+
+
+# -- messages and children --------------------------------------------------------------------------------------------
+def timeline_for_wait(journal: Journal, name: str) -> Timeline | None:
+    """Return the timeline on which a wait of `run.aio` is an event, or None if the wait has to block."""
+    if journal.timeline is not None:
+        return journal.timeline if journal.timeline.is_in_body() else None
+    if len(asyncio.all_tasks()) > 1:
+        journal.warn_once(
+            "holds up",
+            f"the wait for {name!r} holds up the other tasks of job {journal.id}, because they run on the program's own "
+            "event loop. To let them go on, make the job function an `async def`, on asyncio's loop or on uvloop",
+        )
+    return None
+
+
+async def arrival(timeline: Timeline, awaited: waits.Arrival, timeout: int | None) -> Any:
+    """Wait in the body for a message or a child, and return the outcome."""
+    journal, name = timeline.journal, awaited.event_name
+    is_alone = timeline.is_alone() and name not in timeline.history.begun
+    if is_alone or timeline.is_inserted(name) or timeline.has_untimed_waits:
+        return waits.take(journal, awaited, timeout)
+    event = Event(name, State.SLEEPING, gate=timeline.loop.create_future(), wait=awaited.wait, when=math.inf)
+    journal.places.add(deadlines.place_of(awaited.wait))
+    mark = journal.fallbacks.kept.get(name)
+    is_muted = mark is not None and timeline.fire_timeout(mark.seconds)  # a retry keeps the fallback
+    if not is_muted and (ended_at := awaited.ended_at()) is not None:
+        timeline.end(event, ended_at)
+    else:
+        _listen(timeline, event, awaited, timeout, is_muted=is_muted)
+    timeline.add(event)
+    assert event.gate is not None
+    try:
+        await event.gate
+    except asyncio.CancelledError:
+        if timeline.is_in_body() and (delay := timeline.history.timeout_delay()) is not None:
+            journal.fallbacks.note_timeout(awaited.name, name, delay, is_quiet=True)
+        raise
+    finally:
+        timeline.remove(event)
+    journal.check_going()
+    if event.is_cancelled:
+        raise asyncio.CancelledError
+    timeline.history.flush()
+    return awaited.take(lambda: None if timeout is not None else journal.suspend(awaited.wait))
+
+
+def _listen(timeline: Timeline, event: Event, awaited: waits.Arrival, timeout: int | None, *, is_muted: bool) -> None:
+    awaited.prepare()
+    event.wait = awaited.wait
+    if timeout is not None:
+        _set_deadline(timeline, event, awaited.wait, timeout)
+    timeline.listeners.add(event, awaited, is_muted=is_muted)
 
 
 # -- threads ----------------------------------------------------------------------------------------------------------

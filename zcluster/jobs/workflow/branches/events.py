@@ -19,6 +19,7 @@ class State(Enum):
     CUT = auto()
     """An earlier run has cancelled the step. It never begins again, and waits for the same cancellation."""
     SLEEPING = auto()
+    """The event waits for its time, and perhaps for a message or a child."""
     ENDED = auto()
     """The event waits for its turn."""
 
@@ -32,7 +33,7 @@ class Event:
         gate: the future that the task awaits. The timeline resolves it.
         is_cancelled: the body has cancelled the step.
         storing: the write of the step's result, which its turn has to wait for.
-        wait: for a sleep, its name and deadline.
+        wait: for a sleep or a listener, its name and deadline.
         when: that deadline on the loop's clock.
         span: for a step that an earlier run has ended or cancelled, the time during which it ran.
         is_served: the workflow has already waited for this sleep, before it was known to have company.

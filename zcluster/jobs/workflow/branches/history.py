@@ -131,6 +131,18 @@ class History:
                 return bool(entry.timers) or entry.name.startswith("sleep ")
         return False
 
+    def timeout_delay(self) -> float | None:
+        """Return the delay of the timer that is this run's latest event apart from cancellations, if that is a timer."""
+        for position in reversed(range(self.position)):
+            entry = self._entries[position]
+            if not entry.is_cancelled:
+                return float(entry.name.rpartition(" ")[2]) if entry.timers else None
+        return None
+
+    def has_listened(self) -> bool:
+        """Return whether the body has awaited a message or a child."""
+        return any(name.startswith(("receive ", "result ")) for name in self.begun)
+
     def add(self, item: Item, *, can_wait: bool = False) -> None:
         """Add an item. One that can wait is stored only together with others."""
         with self._lock:

@@ -1,6 +1,6 @@
 """The times during which a workflow's timers stand still. This is a stored format.
 
-No timer can end a `receive`, a child's `result` or a sleep that blocks, so no timer counts while the job is suspended
+No timer can end a `receive`, a `result` or a sleep that blocks, so no timer counts while the job is suspended
 in one. The history keeps each deadline as it was first stored, and each run adds the pauses since then.
 
     outcome/pause EPOCH START    the Span of one pause
@@ -56,17 +56,18 @@ class Pauses:
         stored = [outcome for name, outcome in journal.outcomes.items() if name.startswith(self._prefix)]
         self.spans = sorted(_decode_span(outcome.value) for outcome in stored)
 
-    def store_latest(self, called_at: int | None) -> None:
+    def store_latest(self, called_at: int | None, *, has_listened: bool) -> None:
         """Store the pause from which this run wakes. Call this before the run stores a step.
 
         Args:
             called_at: when the wait was called, if the history shows that. Steps in flight may have ended later.
+            has_listened: the workflow has awaited a message or a child, and so is not of release 0.6.0.
         """
         journal = self._journal
         facts = (*journal.steps.values(), *journal.outcomes.values())
         writes = sorted(fact.at for fact in facts if fact.at and fact.kind != KIND)
         start = called_at or writes[-1]
-        if not self.spans:  # release 0.6.0 has stored none for the waits that are over
+        if not self.spans and not has_listened:  # release 0.6.0 has stored none for the waits that are over
             ends = {end for end in _ends_of_blocking_waits(journal) if end <= start}
             for earlier, later in pairwise(writes):
                 if later in ends and later - earlier > JITTER:

@@ -19,6 +19,7 @@ from weakref import WeakSet
 from zcluster.jobs.workflow.branches import origin
 from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import NO_TIMER, Begun, Deadline, History, Reached
+from zcluster.jobs.workflow.branches.listening import Listeners
 from zcluster.jobs.workflow.branches.pauses import Pauses
 from zcluster.jobs.workflow.branches.timers import Timer, Timers, package_of
 from zcluster.jobs.workflow.deadlines import Span, is_awaited, place_of
@@ -40,6 +41,7 @@ class Timeline:
         durable_tasks: those that have made a step or a wait. The others may belong to a library, and outlast the run.
         new_tasks: those that were created in this turn, perhaps in another order than in earlier runs.
         held: the events in the state HELD.
+        listeners: the events that wait for a message or a child.
         inserted: the steps that a deploy has added; see `is_inserted`.
         unawaited: the coroutines of steps and sleeps that have been handed out.
         dropped: a call for each sleep that the body has discarded, which makes up for the wait.
@@ -54,6 +56,7 @@ class Timeline:
     """
 
     history: History
+    listeners: Listeners
     pauses: Pauses
     unawaited: WeakSet[Any]
     caught_up: threading.Event
@@ -97,6 +100,7 @@ class Timeline:
         with self._activation:
             if self.turns is None:
                 self.history = History(self.journal)
+                self.listeners = Listeners(self.journal, self.loop)
                 self._prepare_timers()
                 self.unawaited = WeakSet()
                 self.caught_up = threading.Event()
@@ -118,7 +122,7 @@ class Timeline:
             return
         self.pauses = Pauses(journal)
         if wait is not None and not is_awaited(journal, wait):
-            self.pauses.store_latest(self.history.left_at.get(place_of(wait)))
+            self.pauses.store_latest(self.history.left_at.get(place_of(wait)), has_listened=self.history.has_listened())
         elif wait is not None and wait.expired:
             self._reached = wait.until
 
@@ -225,6 +229,24 @@ class Timeline:
         """Return whether asyncio or AnyIO has a timer for the body, as opposed to a client. Any thread may ask."""
         return any(package_of(timer.callback) in ("asyncio", "anyio") for timer in list(self.timers.pending.values()))
 
+    def has_other_branches(self) -> bool:
+        """Return whether a step or a wait of the body goes on beside the caller's, or a task is about to begin."""
+        if threading.get_ident() != self._thread:
+            return bool(self.events)
+        me = asyncio.current_task()
+        ancestors = set(self._lineage(me))
+        others = self.new_tasks | self.durable_tasks | {event.task for event in self.events.values()}
+        return bool(others - ancestors)
+
+    def fire_timeout(self, delay: float) -> bool:
+        """End the timeout around the current task whose delay is nearest to this. Return whether there is any."""
+        tasks = set(self._lineage(asyncio.current_task()))
+        timers = [timer for timer in self.timers.pending.values() if timer.task in tasks and not timer.is_sleep]
+        if not timers:
+            return False
+        self.timers.make_due(min(timers, key=lambda timer: abs(timer.delay - delay)))
+        return True
+
     def has_company(self) -> bool:
         """Return whether ending the run now would hold up a branch or a timeout, or one that is about to begin."""
         if self._has_branches() or self.has_timeouts():
@@ -277,6 +299,8 @@ class Timeline:
     def remove(self, event: Event) -> None:
         for table in (self.events, self.held, self.inserted):
             table.pop(event.name, None)
+        if self.listeners:
+            self.listeners.remove(event)
         self.note_activity()
         self.wake()
 

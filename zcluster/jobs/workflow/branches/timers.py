@@ -123,6 +123,10 @@ class Timers:
         self.due[id(timer)] = timer
         (self.on_due or self.fire)(timer)
 
+    def make_due(self, timer: Timer) -> None:
+        timer.deadline = min(timer.deadline, self.loop.time())
+        self.due[id(timer)] = timer
+
     def remove(self, timer: Timer) -> None:
         self.pending.pop(id(timer), None)
         self.due.pop(id(timer), None)

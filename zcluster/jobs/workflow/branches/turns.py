@@ -5,10 +5,11 @@ Whenever the body has nothing left to do, the first of these applies:
     the run is ending             let the steps in flight finish, and unwind everything else
     the history has an entry      replay it. If the body does not come to it, as after a deploy, skip it
     a step has ended              deliver it; so no timeout overtakes a step that has had its effect
+    a message or result has come  deliver it; see `listening`
     a timer is beside a sleep     suspend the run, if the workflow began on release 0.5.0; see `origin`
     a timer or a sleep is due     deliver it
     steps are held                start them
-    only sleeps are left          suspend the run
+    only waits are left           suspend the run
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from msgspec.structs import replace
 
 from zcluster.errors import Conflict
+from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import Entry
 from zcluster.jobs.workflow.branches.timers import Timer
@@ -226,7 +228,9 @@ class Turns:
             return
         sleep = timeline.first_sleep()
         timers = self._timers.next_due()
-        if sleep and timeline.has_untimed_waits and self._timers.pending:
+        if arrived := self._first_arrived(is_last_chance=bool(timers) or bool(sleep and self._has_come(sleep.when))):
+            self._record(arrived)
+        elif sleep and timeline.has_untimed_waits and self._timers.pending:
             self._sleep_past_timers(sleep)
         elif sleep and self._has_come(sleep.when) and not (timers and timers[0].deadline < sleep.when):
             self._record(sleep)
@@ -240,6 +244,18 @@ class Turns:
                 timeline.start(event)
             if not self._has_steps_in_flight() and not timeline.threads:
                 self._rest(sleep)
+
+    def _first_arrived(self, *, is_last_chance: bool) -> Event | None:
+        """Return an event for which something has arrived. `is_last_chance`: a timer or a sleep is about to end."""
+        listeners = self._timeline.listeners
+        if not listeners:
+            return None
+        if arrived := listeners.first_arrived():
+            return arrived
+        if is_last_chance or self._has_come(listeners.look_at):
+            listeners.look()
+            self._has_come(listeners.look_at)
+        return listeners.first_arrived()
 
     def _sleep_past_timers(self, sleep: Event) -> None:
         """Suspend the run before a timer can end a sleep. The next run sets the timers anew."""
@@ -271,6 +287,9 @@ class Turns:
     def _rest(self, sleep: Event | None) -> None:
         """With no step in flight, suspend the run until its first sleep or timer is due."""
         timeline = self._timeline
+        if timeline.listeners.unmute():
+            self.schedule()
+            return
         timer = min(self._timers.waking(), key=lambda timer: timer.deadline, default=None)
         if sleep is None or sleep.wait is None:
             if timeline.events and timer is None and self._has_rested(FAILURE_PATIENCE_S):
@@ -287,8 +306,8 @@ class Turns:
         timeline.leave(self._place())
         wait = sleep.wait
         if timer is not None:
-            wait = replace(wait, until=timer.stored_deadline, deadline=wait.until)
-        self._journal.suspend(wait)
+            wait = replace(wait, until=timer.stored_deadline, deadline=wait.until or NEVER)
+        self._journal.suspend(timeline.listeners.waking(wait))
 
     # -- ending -------------------------------------------------------------------------------------------------------
     async def finish(self, has_failed: bool) -> None:

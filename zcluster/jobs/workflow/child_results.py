@@ -1,0 +1,179 @@
+"""Waiting for the result of a child.
+
+    outcome/result NAME          the child's result
+    outcome/timeout CALL NAME    the Nth call of `result` in a run has timed out
+
+A failure is stored like that of a step.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zcluster.base.types import MS, SECOND
+from zcluster.errors import Conflict, JobFailed, Timeout, UnknownJob
+from zcluster.jobs.model import records
+from zcluster.jobs.model.info import failure, job_info
+from zcluster.jobs.model.records import ENDED, JobRecord, QueueKeys, Wait
+from zcluster.jobs.values import NONE, Signature
+from zcluster.jobs.workflow import children
+from zcluster.jobs.workflow.journal import Journal
+from zcluster.jobs.workflow.steps import Call, reading
+
+FAN_OUT_MIN: Final = 4
+"""A workflow that waits for fewer children is woken for each."""
+LOOK_INTERVAL_MIN: Final = 100 * MS
+LOOK_INTERVAL_MAX: Final = 10 * SECOND
+
+
+class ChildName(NamedTuple):
+    """The step that has enqueued a child, the child's queue and id, and the means to decode its result."""
+
+    step: str
+    queue: str
+    id: str
+    signature: Signature
+
+
+class LaterWaking(NamedTuple):
+    """Wake a workflow at this signal, or after `interval`."""
+
+    signal: str
+    interval: int
+
+
+class FanOut:
+    """Spares a workflow that only collects the results of many children a run for each of them.
+
+    Such a workflow waits for the last child that has not ended. It also looks at ever longer intervals, because a
+    result or a failure may end the collecting.
+
+    Attributes:
+        is_collecting: the latest new thing that this run has done is to take a child's result.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self.is_collecting = False
+        self._journal = journal
+        self._uncollected: dict[str, int] = {}  # step -> when it has enqueued its child
+
+    def add(self, step: str) -> None:
+        stored = self._journal.steps.get(step)
+        self._uncollected[step] = time.time_ns() if stored is None else stored.at
+
+    def remove(self, step: str, *, is_new: bool) -> None:
+        self._uncollected.pop(step, None)
+        self.is_collecting |= is_new
+
+    def later_waking(self) -> LaterWaking | None:
+        """Return how to wake the workflow, unless the end of the child for which it waits should do that."""
+        journal = self._journal
+        if not self.is_collecting or len(self._uncollected) < FAN_OUT_MIN:
+            return None
+        present = journal.signals()
+        signals = [records.child_signal(step, journal.record.generation) for step in self._uncollected]
+        awaited = [signal for signal in signals if signal not in present]
+        if len(awaited) < FAN_OUT_MIN:
+            return None
+        age = time.time_ns() - max(self._uncollected.values())
+        return LaterWaking(awaited[-1], min(max(age, LOOK_INTERVAL_MIN), LOOK_INTERVAL_MAX))
+
+
+class ResultCall:
+    """One call of a child's `result`. It is an `Arrival`."""
+
+    def __init__(self, call: Call, child: ChildName, fan_out: FanOut, has_timeout: bool) -> None:
+        self.name = child.step
+        self.event_name = f"result {call.number} {child.step}"
+        self.wait = Wait(child.step, records.child_signal(child.step, call.journal.record.generation), call=call.number)
+        self.look_interval = 0
+        self._call = call
+        self._journal = call.journal
+        self._child = child
+        self._keys = QueueKeys(child.queue)
+        self._fan_out = fan_out
+        self._has_timeout = has_timeout
+        self._timed_out = f"timeout {call.number} {child.step}"
+        self._done = f"result {child.step}"
+
+    def ended_at(self) -> int | None:
+        outcomes = self._journal.outcomes
+        stored = outcomes.get(self._timed_out) or outcomes.get(self._call.failure_name) or outcomes.get(self._done)
+        return None if stored is None else stored.at
+
+    def prepare(self) -> None:
+        self.arrived_at()
+
+    def arrived_at(self) -> int | None:
+        try:
+            child = self._load()
+        except (UnknownJob, Conflict):  # `take` raises it
+            return 0
+        return child.ended if child.state in ENDED else None
+
+    def take(self, wait: Callable[[], None]) -> Any:
+        """Return the child's decoded result, and note in the journal whether the child has failed.
+
+        Raises:
+            JobFailed: The child has failed or was cancelled.
+            Timeout: The child has not ended in time.
+        """
+        journal, is_new = self._journal, self.ended_at() is None
+        try:
+            result = self._outcome(wait)
+        except JobFailed as error:
+            self._fan_out.remove(self.name, is_new=is_new)
+            journal.fallbacks.failures.append(error)
+            journal.failed_children[self.name] = (self._child.queue, self._child.id)
+            raise
+        self._fan_out.remove(self.name, is_new=is_new)
+        journal.failed_children.pop(self.name, None)
+        with reading(journal, f"the child {self.name!r}"):
+            return self._child.signature.decode_result(result, in_workflow=True)
+
+    def _load(self) -> JobRecord:
+        """Return the child's record, and adapt the wait to it."""
+        child = children.load(self._journal, self.name, self._keys, self._child.id)
+        if child.state not in ENDED:
+            if not self._has_timeout:
+                children.check_can_run(self._journal, self.name, self._keys, child)
+            self.wait = replace(self.wait, retried=0 if child.queued == child.created else child.queued)
+            self.look_interval = children.look_interval(self._journal, self.name, child)
+        return child
+
+    def _outcome(self, wait: Callable[[], None]) -> bytes:
+        journal = self._journal
+        if self._timed_out not in journal.outcomes:
+            self._call.repeat_failure()
+            if self._done in journal.outcomes:
+                return journal.outcomes[self._done].value
+            child = self._load()
+            if child.state in ENDED:
+                result = self._read(child)
+                journal.store_outcome(self._done, "result", result)
+                return result
+            wait()
+            journal.store_outcome(self._timed_out, "timeout", NONE)
+        raise Timeout(f"the child {self.name!r} has not ended in time; it goes on as job {self._child.id!r}")
+
+    def _read(self, child: JobRecord) -> bytes:
+        """Return the result of a child that has ended.
+
+        Raises:
+            JobFailed: The child has failed or was cancelled.
+            UnknownJob: The child's result is no longer kept.
+        """
+        data = self._keys.data(self._child.id, child)
+        if child.state == "done":
+            result = child.result or self._journal.get(data.result)
+            if result is None:
+                raise children.missing(self.name, self._child.id)
+            return result
+        traceback = (self._journal.get(data.traceback) or b"").decode(errors="replace")
+        error = failure(job_info(self._keys.queue, self._child.id, child, traceback=traceback))
+        self._call.store_failure(error)
+        raise error

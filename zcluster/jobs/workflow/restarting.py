@@ -1,0 +1,75 @@
+"""Beginning a job again with an empty history, after `Run.restart` or after its compensations.
+
+The write that begins a new *generation* only marks the history as old; see `transitions`. The first run of that
+generation deletes it, because it may be too large for one transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from zcluster.errors import Busy, TooLarge
+from zcluster.jobs.calls import room
+from zcluster.jobs.calls.overview import listing
+from zcluster.jobs.model import records
+from zcluster.jobs.model.records import OLD_HISTORY
+from zcluster.jobs.workflow.journal import Journal, patiently
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.transaction import Transaction
+
+LONG_HISTORY: Final = 1_000
+"""The number of steps and waits at which a job is told of `Run.restart`."""
+PAGE: Final = 500
+_OTHER_OPERATIONS: Final = 2
+
+
+def delete_old_history(journal: Journal) -> None:
+    """Delete the steps and outcomes of the previous generation, and the signals of its children, if they are left."""
+    data = journal.data
+    prefixes = (data.steps, data.outcomes, journal.keys.signal(data.ref, records.CHILD_SIGNALS))
+
+    def finish(transaction: Transaction) -> None:
+        for prefix in prefixes:
+            transaction.delete_prefix(prefix)
+        transaction.put(data.history, b"")
+
+    while journal.get(data.history) == OLD_HISTORY:
+        if patiently(partial(_maybe_commit, journal, finish)):
+            return
+        journal.check_claim()
+        for prefix in prefixes:
+            _delete_in_pages(journal, prefix)
+
+
+def _delete_in_pages(journal: Journal, prefix: str) -> None:
+    page = min(PAGE, room.operations_max(journal.connect().kv.backend) - _OTHER_OPERATIONS)
+
+    def delete(keys: list[str], transaction: Transaction) -> None:
+        for key in keys:
+            transaction.delete(key)
+
+    while keys := list(journal.read(lambda: listing(prefix, limit=page))):
+        if not patiently(partial(_maybe_commit, journal, partial(delete, keys))):
+            return
+
+
+def _maybe_commit(journal: Journal, fill: Callable[[Transaction], None]) -> bool:
+    """Commit deletions unless they are too many. A delayed copy of them fails, and so spares the new history."""
+    transaction = journal.transaction()
+    transaction.compare(journal.data.history, OLD_HISTORY)
+    fill(transaction)
+    try:
+        return transaction.commit().succeeded
+    except (Busy, TooLarge):
+        return False
+
+
+def warn_of_long_history(journal: Journal) -> None:
+    journal.warn_once(
+        "long history",
+        f"job {journal.id} has made {LONG_HISTORY:,} steps and waits, and each of its runs replays them all. If it is "
+        "a loop, let it call run.restart(...) now and then, which begins it again with an empty history",
+    )

@@ -1,0 +1,94 @@
+"""The rule that the name of a step identifies one call, in a run and across its replays."""
+
+from __future__ import annotations
+
+from zcluster.errors import Conflict, InvalidInput
+from zcluster.jobs.model.records import StepRecord
+from zcluster.jobs.options import checked_name
+from zcluster.jobs.workflow.journal import Journal, enclosing_step
+from zcluster.jobs.workflow.uncommitted import UncommittedSteps
+
+
+def repeated(name: str) -> InvalidInput:
+    return InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
+
+
+class StepNames:
+    """The names that one run has used.
+
+    Attributes:
+        used: those that it may not use again.
+        calls: name -> the calls of that step, or of that child's `result`, so far.
+        received: name -> the calls of `receive` so far.
+        kept: the names that it has received with `keep`.
+        total: the number of its steps and waits.
+    """
+
+    def __init__(self, journal: Journal, uncommitted: UncommittedSteps) -> None:
+        self.used: set[str] = set()
+        self.calls: dict[str, int] = {}
+        self.received: dict[str, int] = {}
+        self.kept: set[str] = set()
+        self.total = 0
+        self._journal = journal
+        self._uncommitted = uncommitted
+
+    def reserve(self, name: str, kind: str) -> StepRecord | None:
+        """Reserve the name of a step, and return what an earlier run has stored under it.
+
+        Raises:
+            InvalidInput: Another call has this name.
+        """
+        journal, outer = self._journal, enclosing_step.get()
+        if checked_name("the name of a step", name) in self.used and not self._uncommitted.allow_repeat(name):
+            raise repeated(name)
+        stored = journal.steps.get(name)
+        if stored is not None and stored.kind != kind:
+            message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
+            journal.halt(Conflict(message))
+        if stored is not None and self._is_of_another_call(name, outer):
+            raise repeated(name)
+        self.used.add(name)
+        if outer:
+            journal.enclosures[name] = outer
+        else:
+            journal.enclosures.pop(name, None)
+        return stored
+
+    def _is_of_another_call(self, name: str, outer: str) -> bool:
+        """Return whether a stored step belongs to the function of another step, which this run has replayed."""
+        journal = self._journal
+        stored_outer = journal.stored_enclosure(name)
+        if stored_outer == outer:
+            return False
+        if journal.record.undoing is not None:  # the workflow's own steps are not replayed then
+            return True
+        seen = {name}
+        while stored_outer and stored_outer not in seen:
+            if stored_outer in self.calls and not self._encloses(stored_outer, outer):
+                return True
+            seen.add(stored_outer)
+            stored_outer = journal.stored_enclosure(stored_outer)
+        return False
+
+    def _encloses(self, outer: str, name: str) -> bool:
+        """Return whether, in this run, a step is `outer` or lies within its function."""
+        while name and name != outer:
+            name = self._journal.enclosures.get(name, "")
+        return bool(name)
+
+    def count_call(self, name: str) -> int:
+        """Count one more call of this step, or of this child's `result`, and return its number in this run, from 1."""
+        self.calls[name] = number = self.calls.get(name, 0) + 1
+        return number
+
+    def free_inside(self, outer: str) -> None:
+        """Let the next try of a step replay the steps that its function has made in this run."""
+        journal = self._journal
+        for name in [name for name, enclosing in list(journal.enclosures.items()) if enclosing == outer]:
+            self.free_inside(name)
+            del journal.enclosures[name]
+            self.used.discard(name)
+            self.calls.pop(name, None)
+            self.received.pop(name, None)
+            journal.read_again(name, f"exact {name}")

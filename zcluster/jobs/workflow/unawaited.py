@@ -1,0 +1,84 @@
+"""Noticing the steps of async functions that a workflow has not awaited, and that have therefore not run.
+
+its result was discarded at the call         the job fails before its next step, or at its end
+the run has awaited no such step at all      the job fails at its end
+otherwise                                    a warning, because a workflow may prepare steps and need only some
+"""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Coroutine
+from typing import Any, NamedTuple
+
+from zcluster.errors import InvalidInput
+from zcluster.jobs.workflow.call_site import Use
+from zcluster.jobs.workflow.journal import LOGGER, Journal
+
+Step = Coroutine[Any, Any, Any]
+
+
+class _Discarded(NamedTuple):
+    """The coroutine is still alive if the instruction has discarded something else, as in `steps.extend(map(...))`."""
+
+    name: str
+    coroutine: weakref.ref[Step]
+
+
+class UnawaitedSteps:
+    """The coroutines that a run has handed out, until they begin."""
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._discarded: dict[object, _Discarded] = {}
+        self._kept: dict[object, tuple[str, Step]] = {}
+        self._has_awaited = False
+
+    def hand_out(self, name: str, begin: Callable[[], Step], use: Use) -> Step:
+        """Return a coroutine that awaits `begin()`."""
+        key = object()
+
+        async def step() -> Any:
+            self._has_awaited = True
+            self._discarded.pop(key, None)
+            self._kept.pop(key, None)
+            return await begin()
+
+        coroutine = step()
+        if use is Use.DISCARDED:
+            self._discarded[key] = _Discarded(name, weakref.ref(coroutine))
+        else:
+            self._kept[key] = name, coroutine
+        timeline = self._journal.timeline
+        if timeline is not None and timeline.is_in_body():
+            timeline.unawaited.add(coroutine)
+        return coroutine
+
+    def check_discarded(self) -> None:
+        """Fail the job if it has thrown a step away."""
+        for key, (name, coroutine) in list(self._discarded.items()):
+            if coroutine() is None:
+                self._discarded.pop(key, None)
+                self._journal.halt(_refusal(name))
+
+    def check_at_return(self) -> None:
+        """Fail the job, or warn, if its function has returned without awaiting a step."""
+        self.check_discarded()
+        names = [name for name, step in self._kept.values() if inspect.getcoroutinestate(step) == inspect.CORO_CREATED]
+        if names and not self._has_awaited:
+            self._journal.halt(_refusal(names[0]))
+        if names:
+            LOGGER.warning(
+                "job %s has not awaited the step %r, which has therefore not run", self._journal.id, names[0]
+            )
+
+    def release(self) -> None:
+        self._kept.clear()
+
+
+def _refusal(name: str) -> InvalidInput:
+    return InvalidInput(
+        f"the step {name!r} has not run, because its function is an `async def` and the step is not awaited. Write "
+        "`await run.step(...)` in an `async def` job; then deploy, and retry the job"
+    )

@@ -1,0 +1,119 @@
+"""Waits that hold up the whole workflow, and what they have in common with those that do not."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from zcluster.jobs.model import records
+from zcluster.jobs.model.records import Wait
+from zcluster.jobs.options import Duration, checked_duration, checked_time
+from zcluster.jobs.values import NONE
+from zcluster.jobs.workflow import deadlines
+from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step
+
+
+class Arrival(Protocol):
+    """One call that waits for something from outside: a message, or the end of a child.
+
+    Attributes:
+        name: the same for all calls that wait for the same thing.
+        event_name: identifies the call in each run.
+        look_interval: if no signal will come, the nanoseconds after which to look again.
+    """
+
+    name: str
+    event_name: str
+    wait: Wait
+    look_interval: int
+
+    def ended_at(self) -> int | None:
+        """Return the time at which this call has ended in an earlier run, if it has."""
+
+    def prepare(self) -> None:
+        """Complete `wait` and `look_interval`."""
+
+    def arrived_at(self) -> int | None:
+        """Look in the store, and return the time of the arrival, if there is one. This takes nothing."""
+
+    def take(self, wait: Callable[[], None]) -> Any:
+        """Store the call's outcome unless an earlier run has, and return or raise it.
+
+        Args:
+            wait: is called if nothing has arrived. It ends the run, or returns if the timeout is over.
+        """
+
+
+def remaining(what: str, value: Duration | datetime) -> int:
+    """Return the nanoseconds of a wait. A time in the past is over: `date - now` has become negative on waking."""
+    if isinstance(value, datetime):
+        return max(0, checked_time(what, value) - time.time_ns())
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else checked_duration(what, value)
+
+
+def remaining_timeout(timeout: Duration | datetime | None) -> int | None:
+    return None if timeout is None else remaining("timeout", timeout)
+
+
+def sleep(journal: Journal, name: str, duration: int) -> None:
+    """End the run until a sleep is over, and then store its step."""
+    _reach(journal, Wait(name))
+    if name not in journal.steps:
+        _wait(journal, Wait(name), duration)
+        journal.commit(journal.step_write(name, "sleep", NONE))
+
+
+def take(journal: Journal, arrival: Arrival, timeout: int | None) -> Any:
+    """Return the outcome of an arrival, or end the run to wait for it."""
+
+    def wait() -> None:
+        awaited, interval = arrival.wait, arrival.look_interval
+        if records.is_for_child(awaited) and not interval and (later := journal.fan_out.later_waking()):
+            awaited, interval = replace(awaited, signal=later.signal), later.interval
+        _wait(journal, awaited, timeout, interval)
+
+    _reach(journal, arrival.wait)
+    return arrival.take(wait)
+
+
+def _reach(journal: Journal, wait: Wait) -> None:
+    """Note that the run has come to a wait, whether or not it is over."""
+    place = deadlines.place_of(wait)
+    journal.places.add(place)
+    journal.flush_history()
+    if journal.timeline is not None:
+        journal.timeline.reach_blocking_wait(place)
+
+
+def _wait(journal: Journal, wait: Wait, duration: int | None, interval: int = 0) -> None:
+    """End the run in order to wait, unless the time of this wait is over. See `deadlines.remaining_wait`."""
+    left = deadlines.remaining_wait(journal, wait, duration, interval)
+    if left is None:
+        return
+    timeline = journal.timeline
+    if timeline is not None:
+        timeline.refuse_late_wait()
+        timeline.begin_blocking_wait(deadlines.place_of(wait))
+        name = records.retried_step(wait.step) or wait.step
+        if timeline.has_timeouts():
+            LOGGER.warning(
+                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s",
+                name,
+                _advice(wait),
+            )
+        elif timeline.has_other_branches() and (wait.signal or enclosing_step.get()):
+            text = f"the wait for {name!r} holds up the other branches of job {journal.id}. To let them go on, "
+            journal.warn_once("holds up", text + _advice(wait))
+    journal.suspend(left)
+
+
+def _advice(wait: Wait) -> str:
+    if records.retried_step(wait.step):
+        return "make the function of that step an `async def`"
+    call = "result(child)" if records.is_for_child(wait) else "receive(...)" if wait.signal else "sleep(...)"
+    return f"write `await run.aio.{call}`, outside any step"
