@@ -118,6 +118,19 @@ class _Transaction(Operations):
         settle_all(self._results + self.otherwise._results, error)
 
 
+def pending_put(transaction: _Transaction, key: str) -> bytes | None:
+    """Return the value of the latest `put` of a key that was added to a transaction, or None if there is none.
+
+    Raises:
+        InvalidInput: The transaction was committed.
+    """
+    transaction._capacity.check_open()
+    for op in reversed(transaction._ops):
+        if op[0] == wire.OP_PUT and op[1] == key:
+            return bytes(op[2])
+    return None
+
+
 class Transaction(_Transaction):
     """Comparisons, and operations that are applied atomically if they hold. Create one with `KV.transaction()`.
 

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
+from zcluster.client.kv.transaction import pending_put
 from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import (
@@ -32,7 +33,7 @@ from zcluster.jobs.model import definition, records
 from zcluster.jobs.model.definition import DEFAULT_QUEUE, Function, JobSpec
 from zcluster.jobs.model.records import JobRecord, QueueKeys
 from zcluster.jobs.model.request import NewJob, Options, Template, template_of
-from zcluster.jobs.model.transitions import Write, add_write
+from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import parameter_names
 from zcluster.platform.clock import monotonic
 
@@ -141,11 +142,15 @@ class Enqueued(NamedTuple):
 
 def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enqueued]:
     """Store a job that has an `id` or a `unique` text, unless another job holds one of them."""
+    keys = QueueKeys(template.queue)
     while True:
-        holder, writes = yield from named_writes(job, QueueKeys(template.queue), chosen.unique)
+        holder, writes = yield from named_writes(job, keys, chosen.unique)
         if holder and chosen.transaction is None:
             return Enqueued(holder)
         if chosen.transaction is not None:
+            earlier = holder_in_transaction(chosen, keys, holder)
+            if earlier is not None:
+                return Enqueued(earlier.id)
             for write in writes:
                 add_write(chosen.transaction, write)
             return Enqueued(job.id)
@@ -158,6 +163,25 @@ def enqueue_named(job: NewJob, template: Template, chosen: Options) -> Steps[Enq
         if not chosen.unique:
             return Enqueued(job.id)
         # Another job was quicker to take the `unique` text. The next round finds it.
+
+
+def holder_in_transaction(chosen: Options, keys: QueueKeys, stored_holder: str) -> Version | None:
+    """Return the job with the `unique` text or the `id` that was added to the options' transaction before, if any.
+
+    The transaction's comparisons cannot find that job, because they all precede its writes.
+
+    Args:
+        stored_holder: as from `named_writes`. With one, the new job must be added, so that the transaction fails.
+    """
+    if stored_holder:
+        return None
+    job_id = chosen.id
+    if chosen.unique and (ref := pending_put(chosen.transaction, keys.uniques + chosen.unique)):
+        job_id = records.id_of(ref.decode())
+    value = pending_put(chosen.transaction, keys.jobs + job_id) if job_id else None
+    if value is None:
+        return None
+    return Version(job_id, value, records.JOB.read(keys.jobs + job_id, value))
 
 
 def named_writes(job: NewJob, keys: QueueKeys, unique: str) -> Steps[tuple[str, list[Write]]]:
