@@ -77,6 +77,12 @@ class Converter:
 
         return restoring.decode_again(self._annotation, self.decode, bytes(data))
 
+    def explain(self, error: msgspec.ValidationError) -> str:
+        """Return the message of an error of `decode`, with the names of fields for their positions."""
+        from zcluster.jobs.model.field_names import with_field_names
+
+        return with_field_names(str(error), self._annotation)
+
     def encode(self, value: object, what: str) -> bytes:
         """Encode a value, and check that it would come back unchanged.
 
@@ -101,7 +107,7 @@ class Converter:
         except WrongType as error:
             raise WrongType(f"{what} cannot be stored: {error}") from None
         except msgspec.ValidationError as error:
-            raise WrongType(f"{what} does not match its annotation: {error}") from None
+            raise WrongType(f"{what} does not match its annotation: {self.explain(error)}") from None
         except _ERRORS as error:
             raise WrongType(f"{what} cannot be stored: {error}. {self._advice}") from None
         except Exception as error:  # from the value's own validators, serializers or `__eq__`
@@ -288,17 +294,17 @@ class Signature:
             return fill_defaults(converter.decode_again(raw) if is_replay() else converter.decode(raw))
 
         positional, keywords = _split(data)
-        args, kwargs, label = [], {}, ""
+        args, kwargs, label, converter = [], {}, "", PLAIN
         try:
             for position, raw in enumerate(positional):
                 label, converter = self._at(position)
                 args.append(decode(converter, raw))
             for name, raw in keywords.items():
-                label = repr(name)
-                kwargs[name] = decode(self.converter(name), raw)
+                label, converter = repr(name), self.converter(name)
+                kwargs[name] = decode(converter, raw)
         except msgspec.ValidationError as error:
             raise WrongType(
-                f"the stored argument {label} of {self._name} does not match its annotation: {error}"
+                f"the stored argument {label} of {self._name} does not match its annotation: {converter.explain(error)}"
             ) from None
         return args, kwargs
 
@@ -318,7 +324,8 @@ class Signature:
                 return self.result.decode_again(data)
             return self.result.decode(data)
         except msgspec.ValidationError as error:
-            raise WrongType(f"the stored result of {self._name} does not match its annotation: {error}") from None
+            reason = self.result.explain(error)
+            raise WrongType(f"the stored result of {self._name} does not match its annotation: {reason}") from None
 
 
 UNTYPED: Final = Signature()

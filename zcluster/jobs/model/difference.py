@@ -44,11 +44,24 @@ def difference(value: Any, copy: Any, advice: str) -> str:
         return f"a value of type {kind.__name__} changes, because a class converts, masks or leaves out a field"
     if len(own) != len(copied):
         return f"a {kind.__name__} loses some of its items"
-    found = next(filter(None, map(difference, own, copied, repeat(advice))), "")
-    if found and is_model(value):
-        pairs = zip(own, copied, strict=True)
-        return f"{kind.__name__}.{next(a[0] for a, b in pairs if difference(a, b, ''))}: {found}"
-    return found
+    for position, found in enumerate(map(difference, own, copied, repeat(advice))):
+        if found:
+            names = _field_names(value)
+            return f"{kind.__name__}.{names[position]}: {found}" if position < len(names) else found
+    return ""
+
+
+def _field_names(value: Any) -> Sequence[str]:
+    """Return the names of the `parts` of a record. A collection has none."""
+    if isinstance(value, list | tuple | dict | set | frozenset):
+        return getattr(value, "_fields", ())
+    if dataclasses.is_dataclass(value):
+        return [field.name for field in dataclasses.fields(value)]
+    if isinstance(value, msgspec.Struct):
+        return value.__struct_fields__
+    if hasattr(value, "__attrs_attrs__"):
+        return [field.name for field in value.__attrs_attrs__]
+    return [name for name, _ in parts(value) or ()]
 
 
 def _is_same(value: Any, copy: Any) -> bool:
