@@ -12,18 +12,20 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from zcluster.client.shield import run_users_code
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
-from zcluster.errors import Error, InvalidInput, TooLarge, Unknown
+from zcluster.errors import Busy, Error, InvalidInput, TooLarge, Unknown
 from zcluster.jobs import options
-from zcluster.jobs.calls import search
+from zcluster.jobs.calls import leftovers, search
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.calls.room import transact
 from zcluster.jobs.calls.single_job import StoredJob, function_name, named_queues, retry_write
-from zcluster.jobs.model import records, transitions
+from zcluster.jobs.model import records, retention, transitions
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.info import JobInfo
-from zcluster.jobs.model.records import JobRecord, QueueKeys
+from zcluster.jobs.model.records import JobRecord, Parent, QueueKeys
 from zcluster.jobs.model.transitions import Write
 from zcluster.platform.clock import monotonic
 
@@ -35,6 +37,7 @@ PAUSE_SHARE: Final = 1.0
 PAUSE_S_MAX: Final = 0.05
 OUTAGE_S_MAX: Final = 30.0
 
+T = TypeVar("T")
 J = TypeVar("J", StoredJob, JobInfo)
 Progress = Callable[[int], object]
 Decide = Callable[[StoredJob], Steps[Write | None]]
@@ -76,35 +79,64 @@ def purge(
         raise InvalidInput(
             f"purge deletes jobs that are done, failed or cancelled, not {state!r}; cancel the others first"
         )
-    selection = _selection((state,), function, older_than)
+    purging = _Purge(_selection((state,), function, older_than))
     sweep = _Sweep(progress)
-    has_kept = False
+    yield from sweep.run(queue, purging.decide)
+    for level in purging.held_levels():
+        yield from sweep.revisit(level, purging.decide)
+    for name in (yield from named_queues(queue)):
+        yield from sweep.patiently(partial(leftovers.delete_all, QueueKeys(name), purging.unselected))
+    return sweep.count
 
-    def decide(job: StoredJob) -> Steps[Write | None]:
-        nonlocal has_kept
-        if not selection.matches(job.record) or job.record.runner:  # a cancelled job's process may not have ended yet
+
+class _Purge:
+    """Decides which jobs a purge deletes, and remembers the children that must wait for their parents' deletion.
+
+    Attributes:
+        unselected: the REFs of the jobs with data that the purge does not apply to.
+    """
+
+    def __init__(self, selection: Selection) -> None:
+        self.unselected: set[str] = set()
+        self._selection = selection
+        self._held: dict[tuple[str, str], StoredJob] = {}  # by queue and id
+        self._needs: dict[Parent, bool] = {}
+
+    def decide(self, job: StoredJob) -> Steps[Write | None]:
+        record = job.record
+        if not self._selection.matches(record) or record.runner:  # a cancelled job's process may not have ended yet
+            if record.has_data:
+                self.unselected.add(records.reference(job.id, record.created))
             return None
-        if job.record.parent is not None and (yield from _is_needed(job.record.parent)):
-            has_kept = True
+        if record.parent is not None and (yield from self._is_needed(replace(record.parent, step=""))):
+            self._held[job.queue, job.id] = job
             return None
         return transitions.delete(QueueKeys(job.queue), job)
 
-    while True:
-        has_kept = False
-        count_before = sweep.count
-        yield from sweep.run(queue, decide)
-        # A child was kept for its parent. If this pass has deleted that parent, another pass deletes the child.
-        if not has_kept or sweep.count == count_before:
-            return sweep.count
+    def _is_needed(self, parent: Parent) -> Steps[bool]:
+        if parent not in self._needs:
+            value = yield from read(QueueKeys(parent.queue).jobs + parent.id)
+            record = records.JOB.try_read(value or b"")
+            self._needs[parent] = record is not None and retention.needs_child(record, parent)
+        return self._needs[parent]
 
-
-def _is_needed(parent: records.Parent) -> Steps[bool]:
-    """Return whether a child's parent may still ask for its result: it exists and is not done."""
-    value = yield from read(QueueKeys(parent.queue).jobs + parent.id)
-    if value is None:
-        return False
-    record = records.JOB.try_read(value)
-    return record is not None and record.created == parent.created and record.state != "done"
+    def held_levels(self) -> Iterator[list[StoredJob]]:
+        """Yield the held jobs for another decision, parents first. Skip the descendants of those that stay held."""
+        level = []
+        children: dict[tuple[str, str], list[StoredJob]] = {}
+        for job in self._held.values():
+            parent = job.record.parent
+            assert parent is not None
+            if (parent.queue, parent.id) in self._held:
+                children.setdefault((parent.queue, parent.id), []).append(job)
+            else:
+                level.append(job)
+        while level:
+            self._held = {}
+            self._needs = {}
+            yield level
+            released = [(job.queue, job.id) for job in level if (job.queue, job.id) not in self._held]
+            level = [child for parent_key in released for child in children.pop(parent_key, ())]
 
 
 def cancel_all(
@@ -198,6 +230,10 @@ def _try_commit(writes: list[Write]) -> Steps[bool]:
         if len(writes) == 1:
             raise
         return False
+    except Busy:  # also the answer to too many keys under the prefixes of one transaction
+        if len(writes) == 1 or not any(write.delete_prefix for write in writes):
+            raise
+        return False
 
 
 def _pause_after(began: float) -> Sleep:
@@ -210,36 +246,52 @@ class _Sweep:
     def __init__(self, progress: Progress | None) -> None:
         self.count = 0
         self._progress = progress
+        self._doubted: list[Write] = []  # the writes of a transaction whose outcome is unknown
 
     def run(self, queue: str | None, decide: Decide) -> Steps[None]:
-        """Go through the jobs of one queue, or of all queues, a page at a time. Wait out short outages.
+        """Go through the jobs of one queue, or of all queues, a page at a time."""
+        for name in (yield from named_queues(queue)):
+            after = None
+            while True:
+                after = yield from self.patiently(partial(self._page, QueueKeys(name), after, decide))
+                if after is None:
+                    break
+
+    def revisit(self, jobs: list[StoredJob], decide: Decide) -> Steps[None]:
+        """Go through jobs that `run` has read before."""
+        for name in sorted({job.queue for job in jobs}):
+            keys = QueueKeys(name)
+            pairs = [(keys.jobs + job.id, job.value) for job in jobs if job.queue == name]
+            for start in range(0, len(pairs), PAGE):
+                yield from self.patiently(partial(self._change, keys, dict(pairs[start : start + PAGE]), decide))
+
+    def patiently(self, work: Callable[[], Steps[T]]) -> Steps[T]:
+        """Do a part of the work, and repeat it after short outages.
 
         Raises:
             Error: A request has failed, or an outage has lasted too long. The message has the count so far.
         """
-        for name in (yield from named_queues(queue)):
-            keys = QueueKeys(name)
-            after = None
-            give_up_at = 0.0
-            doubted: list[Write] = []  # the writes of a transaction whose outcome is unknown
-            while True:
-                try:
-                    yield from self._count_applied(doubted)
-                    after = yield from self._page(keys, after, decide, doubted)
-                except Error as error:
-                    give_up_at = give_up_at or monotonic() + OUTAGE_S_MAX
-                    if not (is_outage(error) or isinstance(error, Unknown)) or monotonic() > give_up_at:
-                        error.args = (f"{self.count:,} jobs were changed; repeat the call for the rest: {error}",)
-                        raise
-                    yield Sleep(POLL_S)
-                    continue
-                if after is None:
-                    break
-                give_up_at = 0.0
+        give_up_at = 0.0
+        while True:
+            try:
+                yield from self._count_applied()
+                return (yield from work())
+            except Error as error:
+                give_up_at = give_up_at or monotonic() + OUTAGE_S_MAX
+                if not (is_outage(error) or isinstance(error, Unknown)) or monotonic() > give_up_at:
+                    error.args = (f"{self.count:,} jobs were changed; repeat the call for the rest: {error}",)
+                    raise
+            yield Sleep(POLL_S)
 
-    def _page(self, keys: QueueKeys, after: str | None, decide: Decide, doubted: list[Write]) -> Steps[str | None]:
+    def _page(self, keys: QueueKeys, after: str | None, decide: Decide) -> Steps[str | None]:
         """Change the jobs of one page. Return its last key, or None if it is the last page."""
         page = yield from listing(keys.jobs, after, PAGE)
+        yield from self._change(keys, page, decide)
+        if len(page) != PAGE:
+            return None
+        return next(reversed(page))
+
+    def _change(self, keys: QueueKeys, page: dict[str, bytes], decide: Decide) -> Steps[None]:
         writes = []
         for key, value in page.items():
             write = yield from _decided(keys, key, value, decide)
@@ -247,39 +299,45 @@ class _Sweep:
                 writes.append(write)
         for batch in _batches(writes):
             began = monotonic()
-            if not (yield from self._commit(batch, doubted)):
+            if len(batch) == 1 or not (yield from self._commit(batch)):
                 for write in batch:
-                    yield from self._commit_one(keys, write, decide, doubted)
+                    yield from self._commit_one(keys, write, decide)
             yield _pause_after(began)
         if self._progress is not None:
             run_users_code(self._progress, self.count)
-        if len(page) != PAGE:
-            return None
-        return next(reversed(page))
 
-    def _commit_one(self, keys: QueueKeys, first: Write, decide: Decide, doubted: list[Write]) -> Steps[None]:
+    def _commit_one(self, keys: QueueKeys, first: Write, decide: Decide) -> Steps[None]:
         """Commit the write of one job. If the job has changed meanwhile, read it and decide again."""
         write: Write | None = first
-        while write is not None and not (yield from self._commit([write], doubted)):
+        while write is not None:
+            try:
+                if (yield from self._commit([write])):
+                    return
+            except TooLarge:
+                if not write.delete_prefix:
+                    raise
+                write = retention.leaving_data(keys, write)
+                continue
             value = yield from read(first.key)
             write = yield from _decided(keys, first.key, value, decide)
 
-    def _commit(self, writes: list[Write], doubted: list[Write]) -> Steps[bool]:
+    def _commit(self, writes: list[Write]) -> Steps[bool]:
         """Like `_try_commit`, and count the writes."""
         try:
             if not (yield from _try_commit(writes)):
                 return False
         except Unknown:
-            doubted += writes
+            self._doubted = writes
             raise
         self.count += len(writes)
         return True
 
-    def _count_applied(self, doubted: list[Write]) -> Steps[None]:
+    def _count_applied(self) -> Steps[None]:
         """Count the writes of a transaction whose outcome was unknown, if it has been applied."""
+        doubted = self._doubted
         if doubted and (yield from read(doubted[-1].key)) == doubted[-1].value:
             self.count += len(doubted)
-        doubted.clear()
+        self._doubted = []
 
 
 def _decided(keys: QueueKeys, key: str, value: bytes | None, decide: Decide) -> Steps[Write | None]:

@@ -19,8 +19,9 @@ from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.cluster import BaseClusterBackend
 from zcluster.coordination.steps import Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
+from zcluster.jobs.calls import leftovers
 from zcluster.jobs.calls.overview import listing, queue_names, read
-from zcluster.jobs.model import records, transitions
+from zcluster.jobs.model import records, retention, transitions
 from zcluster.jobs.model.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Write, add_write
 from zcluster.platform.clock import monotonic
@@ -86,6 +87,22 @@ class _Ended(NamedTuple):
     record: JobRecord
 
 
+class _Survey(NamedTuple):
+    """The jobs of a full store.
+
+    Attributes:
+        history: a heap of the ended jobs that may be deleted for room.
+        held: the queue and id of a parent -> the ended jobs that may be deleted after it.
+        failed: the number of failed jobs.
+        has_freed: the survey itself has deleted leftovers.
+    """
+
+    history: list[_Ended]
+    held: dict[tuple[str, str], list[_Ended]]
+    failed: int
+    has_freed: bool = False
+
+
 def is_store_full(refusal: LimitReached) -> bool:
     """Return whether a write was refused by the quota, and not by another limit."""
     return str(refusal).startswith("the store is full")
@@ -99,10 +116,15 @@ def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T
     """
     if not is_store_full(refusal):
         raise refusal
-    history, failed = yield from _SURVEYS.run()
-    count = math.ceil(len(history) * SHARE)
-    while history:
-        yield from _delete([heapq.heappop(history) for _ in range(min(count, len(history)))])
+    history, held, failed, has_freed = yield from _SURVEYS.run()
+    count = 0
+    while history or has_freed:
+        if not has_freed:
+            count = max(count, math.ceil(len(history) * SHARE))
+            for job in (yield from _delete([heapq.heappop(history) for _ in range(min(count, len(history)))])):
+                for child in held.pop((job.queue, job.id), ()):
+                    heapq.heappush(history, child)
+        has_freed = False
         try:
             result: T = yield step
             return result
@@ -121,61 +143,85 @@ class _Surveys:
         self._not_before = 0.0
         self._failed = 0
 
-    def run(self) -> Steps[tuple[list[_Ended], int]]:
+    def run(self) -> Steps[_Survey]:
         """Return the result of `_survey`. Soon after a slow survey that found nothing, return no jobs instead."""
         began = monotonic()
         if began < self._not_before:
-            return [], self._failed
-        history, self._failed = yield from _survey()
+            return _Survey([], {}, self._failed)
+        survey = yield from _survey()
+        self._failed = survey.failed
         took_s = monotonic() - began
-        if not history and took_s > SLOW_SURVEY_S:
+        if not survey.history and took_s > SLOW_SURVEY_S:
             self._not_before = began + 10 * took_s
-        return history, self._failed
+        return survey
 
 
 _SURVEYS: Final = _Surveys()
 
 
-def _survey() -> Steps[tuple[list[_Ended], int]]:
-    """Return a heap of the ended jobs that may be deleted for room, and the number of failed jobs."""
-    history = []
+def _survey() -> Steps[_Survey]:
+    """Read all jobs, and delete the leftovers of those that are gone."""
+    ended = []
     failed = 0
-    existing = set()
+    has_freed = False
+    existing: dict[tuple[str, str], JobRecord | None] = {}
     for queue in (yield from queue_names()):
         keys = QueueKeys(queue)
+        alive = set()
         after = None
         while page := (yield from listing(keys.jobs, after, PAGE)):
             for after, value in page.items():
                 job_id = after[len(keys.jobs) :]
-                record = records.JOB.try_read(value)
-                existing.add((queue, job_id))
-                if record is not None and record.state == "failed":
+                record = existing[queue, job_id] = records.JOB.try_read(value)
+                if record is None:
+                    continue
+                alive.add(records.reference(job_id, record.created))
+                if record.state == "failed":
                     failed += 1
-                elif record is not None and record.ended and not record.runner:
-                    history.append(_Ended(record.ended, queue, job_id, value, record))
-    deletable = []
-    for job in history:
+                elif record.ended and not record.runner:
+                    ended.append(_Ended(record.ended, queue, job_id, value, record))
+        has_freed |= yield from leftovers.delete_all(keys, alive)
+    survey = _Survey([], {}, failed, has_freed)
+    for job in ended:
         parent = job.record.parent
-        if parent is None or (parent.queue, parent.id) not in existing:  # a parent may still need its child's result
-            deletable.append(job)
-    heapq.heapify(deletable)
-    return deletable, failed
+        if parent is not None and (parent.queue, parent.id) in existing:
+            record = existing[parent.queue, parent.id]
+            if record is None or retention.needs_child(record, parent):
+                survey.held.setdefault((parent.queue, parent.id), []).append(job)
+                continue
+        heapq.heappush(survey.history, job)
+    return survey
 
 
-def _delete(jobs: Sequence[_Ended]) -> Steps[None]:
-    """Delete jobs that have not changed, and note in their queues that history was deleted early."""
-    for batch in _batches([transitions.delete(QueueKeys(job.queue), job) for job in jobs]):
-        if not (yield from _commit(batch)):  # one of them has changed, or they have too many data keys together
-            for write in batch:
-                yield from _commit([write])
+def _delete(jobs: Sequence[_Ended]) -> Steps[list[_Ended]]:
+    """Delete jobs that have not changed, and return those. Note in their queues that history was deleted early."""
+    deleted: list[_Ended] = []
+    for start in range(0, len(jobs), DELETIONS_MAX):
+        batch = jobs[start : start + DELETIONS_MAX]
+        if (yield from _commit([transitions.delete(QueueKeys(job.queue), job) for job in batch])):
+            deleted += batch
+            continue
+        for job in batch:  # one of them has changed, or they have too many data keys
+            if (yield from _delete_one(job)):
+                deleted.append(job)
     note = records.encode(GaveWayRecord(FORMAT, time.time_ns()))
     for queue in sorted({job.queue for job in jobs}):
-        key = QueueKeys(queue).gave_way
-        yield from _commit([Write(key, (yield from read(key)), note)])
+        keys = QueueKeys(queue)
+        with_data = [job for job in deleted if job.queue == queue and job.record.has_data]
+        yield from leftovers.delete(keys, [records.reference(job.id, job.record.created) for job in with_data])
+        yield from _commit([Write(keys.gave_way, (yield from read(keys.gave_way)), note)])
+    return deleted
 
 
-def _batches(writes: list[Write]) -> Iterator[list[Write]]:
-    return (writes[start : start + DELETIONS_MAX] for start in range(0, len(writes), DELETIONS_MAX))
+def _delete_one(job: _Ended) -> Steps[bool]:
+    """Delete a job, with its data if that fits. Return False if it has changed, or if the store is busy."""
+    keys = QueueKeys(job.queue)
+    write = transitions.delete(keys, job)
+    if (yield from _commit([write])):
+        return True
+    if not write.delete_prefix:
+        return False
+    return (yield from _commit([retention.leaving_data(keys, write)]))
 
 
 def _commit(writes: list[Write]) -> Steps[bool]:

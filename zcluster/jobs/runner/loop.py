@@ -41,7 +41,7 @@ from zcluster.errors import (
     WorkerDied,
 )
 from zcluster.jobs.execute import AttemptFailed, decode_report, unstartable
-from zcluster.jobs.model import records
+from zcluster.jobs.model import records, retention
 from zcluster.jobs.model.backlog import Entry
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.presence import Presence, run_mark, runner_mark
@@ -150,6 +150,7 @@ class QueueLoop:
         self._cut_off: set[TaskFuture[bytes]] = set()  # those that were stopped for that reason
         self._lease: Lease | None = None
         self._watch: InboxWatch | None = None
+        self._eraser: threading.Thread | None = None
         self._after_sync: list[Callable[[], None]] = []
         self._idle_waiters: list[threading.Event] = []
         self._commits_at_sync = -1
@@ -386,11 +387,14 @@ class QueueLoop:
             succeeded = transaction.commit().succeeded
         except (LimitReached, TooLarge) as error:
             scheduler.refused(batch, time.time_ns())
+            if isinstance(error, TooLarge):
+                scheduler.sweeper.too_large(batch.writes)
             if len(batch.writes) == 1:
                 self._on_refusal(batch.writes[0], error)
             return
         except Busy:  # too many keys under the prefixes of one transaction, or a full queue in the leader
             scheduler.refused(batch, time.time_ns())
+            scheduler.sweeper.too_large(batch.writes)
             return
         except BaseException as error:
             if isinstance(error, Unknown):  # a failure had better be logged twice than not at all
@@ -409,7 +413,8 @@ class QueueLoop:
         scheduler = self._scheduler
         job_id = write.key.removeprefix(scheduler.keys.jobs)
         if isinstance(error, TooLarge) and write.delete_prefix:
-            self._kv.delete_prefix(write.delete_prefix)
+            if write.key.startswith(scheduler.keys.signals):  # the data of a job must never go before its record
+                self._kv.delete_prefix(write.delete_prefix)
         elif isinstance(error, TooLarge) and job_id in scheduler.runs:
             scheduler.finished(job_id, describe(error, final=True))
         elif write.key != scheduler.keys.summary:
@@ -425,8 +430,10 @@ class QueueLoop:
             self._workers_at = monotonic() + 2 * SLEEP_MAX_S
             scheduler.workers = max(1, self._count_workers())
         for parent in scheduler.sweeper.parents_to_check(time.time_ns()):
-            if not self._exists(parent):
+            if not self._needs_children(parent):
                 scheduler.sweeper.parent_gone(parent)
+        if scheduler.sweeper.leftovers:
+            self._maybe_erase()
         for runner_id in self._dead_runners():
             scheduler.runner_died(runner_id)
         for job_id in scheduler.workload.overdue(time.time_ns()):
@@ -460,11 +467,29 @@ class QueueLoop:
         runners = scheduler.runners.items()
         return [name for name, record in runners if name != scheduler.id and presence.proves_dead(name, record)]
 
-    def _exists(self, parent: Parent) -> bool:
-        """Return whether a child's parent is still in the store. An unreadable record counts as the parent."""
-        value = self._kv.get(QueueKeys(parent.queue).jobs + parent.id)
-        record = None if value is None else records.JOB.try_read(value)
-        return value is not None and (record is None or record.created == parent.created)
+    def _needs_children(self, parent: Parent) -> bool:
+        """Return whether a parent still holds its children. An unreadable record does."""
+        scheduler = self._scheduler
+        entry = scheduler.backlog.jobs.get(parent.id) if parent.queue == scheduler.keys.queue else None
+        value = self._kv.get(QueueKeys(parent.queue).jobs + parent.id) if entry is None else entry.value
+        if value is None:
+            return False
+        record = records.JOB.try_read(value)
+        return record is None or scheduler.sweeper.is_needed_by(parent, record, time.time_ns())
+
+    def _maybe_erase(self) -> None:
+        """Start a thread that deletes the sweeper's leftovers, so that no job waits for that, unless one is running."""
+        if self._eraser is None or not self._eraser.is_alive():
+            sweeper = self._scheduler.sweeper
+            refs, sweeper.leftovers = sweeper.leftovers, set()
+            self._eraser = threading.Thread(target=self._erase, args=(refs,), name="zcluster-erase", daemon=True)
+            self._eraser.start()
+
+    def _erase(self, refs: set[str]) -> None:
+        with suppress(Error):  # the signals go last, so the sweeper finds the rest again
+            for ref in refs:
+                for prefix in retention.leftover_prefixes(self._scheduler.keys, ref):
+                    self._kv.delete_prefix(prefix)
 
     # -- tasks --------------------------------------------------------------------------------------------------------
     def _act(self) -> None:
