@@ -1,4 +1,4 @@
-"""`LazyClient`, and the Flask application and the calls of docs/from-celery.md."""
+"""`LazyClient`, and the examples, calls and facts of docs/from-celery.md."""
 
 import inspect
 import os
@@ -32,13 +32,25 @@ import shop
 shop.client.kv.get("key")
 application = shop.create_app()
 """
+FURTHER_JOBS = """
+import os
+
+@zcluster.job
+def variables() -> list[str | None]:
+    return [os.environ.get("FROM_SHELL"), os.environ.get("FROM_FILE")]
+
+@zcluster.job
+def text(length) -> str:
+    return length and "x" * length
+"""
 
 
 @pytest.fixture
 def project(tmp_path):
-    application, test = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    application, test, chord = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
     (tmp_path / "shop.py").write_text(application)
     (tmp_path / "test_shop.py").write_text(test + TWO_SMALL_CLUSTERS)
+    (tmp_path / "feeds.py").write_text(chord + FURTHER_JOBS)
     (tmp_path / "wsgi.py").write_text(CONNECTED_BEFORE_THE_FORK)
     return tmp_path
 
@@ -76,6 +88,35 @@ def test_forked_workers_with_threads_share_the_client_and_the_listed_calls_work(
         names = {"client": client, "f": "shop:welcome", "x": "ada", "when": datetime.now(UTC)}
         exec("\n".join(our_cells("Calls")), names)
         assert names["job"].result() == "Welcome, ada"
+
+
+@zcluster.job
+def greet(name: str) -> None:
+    pass
+
+
+@pytest.mark.zcluster(nodes=1, workers=2)
+def test_the_chord_and_the_facts_about_values_and_variables(project, zcluster_cluster, monkeypatch):
+    (project / ".env").write_text("FROM_FILE=yes")
+    monkeypatch.setenv("FROM_SHELL", "yes")
+    z("deploy", "feeds", "--env-file", ".env", cwd=project)
+    content = b"x" * (2**20 + 1)
+    (project / "large").write_bytes(content)
+    os.mkfifo(project / "hung")
+    hung, missing, large = ((project / name).as_uri() for name in ("hung", "missing", "large"))
+    with zcluster_cluster.connect() as client:
+        jobs = client.jobs
+        assert jobs.enqueue("feeds:variables").result(60) == [None, "yes"]
+        for length, error in ((len(content), "TooLarge"), (0, "WrongType")):
+            assert jobs.enqueue("feeds:text", length).wait(60).error.startswith(error)
+        with pytest.raises(zcluster.WrongType):
+            jobs.enqueue(greet, 7)
+
+        paths = jobs.enqueue("feeds:refresh", [missing, large], str(project)).result(90)
+        assert {url: Path(path).read_bytes() == content for url, path in paths.items()} == {large: True}
+        chord = jobs.enqueue("feeds:refresh", [hung], str(project), 1)
+        assert chord.result(60) == {}
+        assert [jobs.get(step.child).wait(60).state for step in chord.steps() if step.child] == ["cancelled"]
 
 
 def test_the_listed_options_exist():
