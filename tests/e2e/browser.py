@@ -62,9 +62,9 @@ class Page:
         return str(self.ask(f"document.querySelector({selector!r})?.textContent ?? ''"))
 
     def click(self, name: str) -> None:
-        """The button of that name, once it can be clicked."""
+        """The button or link of that name, once it can be clicked."""
         usable = "!b.disabled && b.checkVisibility()"
-        find = f"[...document.querySelectorAll('button')].find(b => b.textContent === {name!r} && {usable})"
+        find = f"[...document.querySelectorAll('button, a')].find(b => b.textContent === {name!r} && {usable})"
         self.wait(lambda: self.ask(f"Boolean({find})"), f"button {name}")
         self.ask(f"{find}.click()")
 

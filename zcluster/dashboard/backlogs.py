@@ -13,6 +13,7 @@ from zcluster.coordination.trend import Reading, between
 from zcluster.dashboard.records import ANSWER_S, page_text
 from zcluster.status import trends
 from zcluster.status.plain import Json
+from zcluster.tasks.failures import headline
 
 FRESH_S: Final = 1.0
 """One reading serves all pages for this long."""
@@ -63,5 +64,5 @@ def _row(names: tuple[str, ...], history: Sequence[Reading]) -> Json:
         "direction": trend.direction,
         "trend": trends.trend_text(trend),
         "finished": trends.rate_text(trend.finished_per_s),
-        "reason": page_text(trend.reason),
+        "reason": page_text(headline(trend.reason)),
     }

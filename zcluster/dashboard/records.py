@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from zcluster.api import Client, connect
+from zcluster.dashboard import equal_failures
 from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.status import overview
 from zcluster.status.plain import Json, plain
+from zcluster.tasks.failures import headline
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import plural, shorten
 
@@ -25,9 +27,11 @@ if TYPE_CHECKING:
 JOBS_LISTED: Final = 20
 ORDERS: Final[Mapping[str, Order]] = {"waiting": "oldest", "running": "oldest", "failed": "latest"}
 """By state. The newest jobs come first in any other list."""
+GROUPS_LISTED: Final = 10
 STEPS_LISTED: Final = 200
 LINES_LISTED: Final = 200
 ARGUMENTS_CHARACTERS_MAX: Final = 60
+HEADLINE_CHARACTERS_MAX: Final = 300
 CHARACTERS_MAX: Final = 1_000
 ANSWER_S: Final = 2.0
 
@@ -74,17 +78,35 @@ class Search(NamedTuple):
 def list_jobs(directory: Path, search: Search, cursor: str = "") -> Json:
     """List one page of the jobs that match. If there are more, `order` says which these are.
 
+    If some failed jobs have equal errors, `failures` has the largest groups, counted over all pages.
+
     Raises:
         InvalidInput: A condition or the cursor is not valid.
     """
     order = ORDERS.get(search.state, "newest")
     with connect(directory) as client:
         page = client.jobs.search(**search.conditions(), order=order, limit=JOBS_LISTED, after=cursor or None)
+        groups = []
+        if search.state == "failed" and page.total > 1:
+            groups = equal_failures.of_jobs(client, search.conditions())
+    if len(groups) == sum(group.jobs for group in groups):
+        groups = []
     return {
         "jobs": [_summary(info) for info in page.jobs],
         "order": order if page.total > len(page.jobs) else "",
         "total": page.total,
         "next": page.next,
+        "failures": [_group_row(group) for group in groups[:GROUPS_LISTED]],
+        "failures_left_out": sum(group.jobs for group in groups[GROUPS_LISTED:]),
+    }
+
+
+def _group_row(group: equal_failures.JobGroup) -> Json:
+    return {
+        "function": page_text(group.function),
+        "error": _page_headline(group.error),
+        "count": group.jobs,
+        "search": {"function": group.function, "error": group.search_text},
     }
 
 
@@ -99,21 +121,21 @@ def retry_matching(directory: Path, query: str) -> str:
 
 
 def show_job(directory: Path, queue: str, job_id: str) -> Json:
-    """Describe one job in full.
+    """Describe one job in full. An empty `queue` stands for any.
 
     Raises:
         UnknownJob: No job has this id.
     """
     with connect(directory) as client:
-        job = client.jobs.get(job_id, queue=queue)
+        job = client.jobs.get(job_id, queue=queue or None)
         info = job.info()
         steps = job.steps()
         output = _output(client, job)
     facts = {label: page_text(value) for label, value in overview.job_values(info).items()}
-    facts |= {f"attempt {one.attempt}": page_text(_headline(one.error)) for one in info.attempts}
+    facts |= {label: _page_headline(error) for label, error in equal_failures.of_attempts(info.attempts)}
     details = {
         "facts": facts,
-        "traceback": escape_lines(info.traceback),
+        "traceback": escape_lines(info.traceback) or _full_error(info.error),
         "parent": _link(info.parent_queue, info.parent),
         "steps": [_step_row(step) for step in _listed_steps(steps)],
         "steps_left_out": max(0, len(steps) - STEPS_LISTED),
@@ -132,7 +154,7 @@ def _output(client: Client, job: Job[Any]) -> Json:
 
 def _listed_steps(steps: list[StepInfo]) -> list[StepInfo]:
     """Choose up to STEPS_LISTED steps: the failed ones, then the unfinished ones, then the latest. Keep their order."""
-    importance = {"done": 0, "failed": 2}
+    importance = {"done": 0, "registered": 0, "failed": 2}
     ranked = sorted(range(len(steps)), key=lambda index: importance.get(steps[index].state, 1))
     return [steps[index] for index in sorted(ranked[-STEPS_LISTED:])]
 
@@ -145,6 +167,7 @@ def _step_row(step: StepInfo) -> Json:
         "ended_at": step.ended_at,
         "took": overview.step_duration_text(step),
         "outcome": page_text(overview.step_outcome_text(step)),
+        "error": "" if step.child else _full_error(step.error),
         "child": _link(step.child_queue, step.child),
     }
 
@@ -158,9 +181,9 @@ def _summary(info: JobInfo) -> Json:
     arguments = ""
     if info.args or info.kwargs:
         arguments = f"({shorten(overview.arguments_text(info), ARGUMENTS_CHARACTERS_MAX)})"
-    note = info.waiting_for or _headline(info.error)
+    note = info.waiting_for or _page_headline(info.error)
     if info.awaits_retry and info.error:
-        note = f"{_headline(info.error)}; {info.waiting_for}"
+        note = f"{_page_headline(info.error)}; {info.waiting_for}"
     return {
         "id": info.id,
         "queue": info.queue,
@@ -175,9 +198,14 @@ def _summary(info: JobInfo) -> Json:
     }
 
 
-def _headline(error: str) -> str:
-    """Return the first paragraph of an error. That of a workflow goes on with its child's whole traceback."""
-    return error.partition("\n\n")[0]
+def _page_headline(error: str) -> str:
+    return escape(shorten(headline(error), HEADLINE_CHARACTERS_MAX))
+
+
+def _full_error(error: str) -> str:
+    """Return an error with its line breaks, or "" if its headline shows all of it."""
+    is_short = len(error) <= HEADLINE_CHARACTERS_MAX and "\n" not in error.strip()
+    return "" if is_short else escape_lines(error)
 
 
 def page_text(text: str) -> str:
@@ -217,5 +245,5 @@ def list_streams(directory: Path) -> Json:
         streams = overview.streams(client, ANSWER_S)
     for stream in streams:
         for group in stream.groups:
-            group.blocked[:] = [record._replace(error=page_text(record.error)) for record in group.blocked]
+            group.blocked[:] = [record._replace(error=_page_headline(record.error)) for record in group.blocked]
     return {"streams": [plain(stream) | {"retention": overview.retention_text(stream.info)} for stream in streams]}

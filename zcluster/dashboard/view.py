@@ -13,6 +13,7 @@ from zcluster.status.network import Network
 from zcluster.status.overview import job_functions
 from zcluster.status.plain import Json, plain
 from zcluster.status.records import ActorStatus, ConsumerStatus, MethodStatus, NodeStatus, ServiceStatus, Status
+from zcluster.tasks.failures import headline
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import age_text, shorten
@@ -123,12 +124,12 @@ def _describe_method(method: MethodStatus) -> Json:
     described = _escape_texts(method)
     error = method.last_error
     if error is not None:
-        described["last_error"] |= {"text": escape(error.text), "traceback": escape_lines(error.traceback)}
+        described["last_error"] |= {"text": escape(headline(error.text)), "traceback": escape_lines(error.traceback)}
     return described
 
 
 def _describe_actor(actor: ActorStatus) -> Json:
-    texts = {"label": actor.name or actor.id, "class": actor.class_name, "cause": actor.cause or ""}
+    texts = {"label": actor.name or actor.id, "class": actor.class_name, "cause": headline(actor.cause or "")}
     return {
         **{field: escape(shorten(value, ACTOR_CHARACTERS_MAX)) for field, value in texts.items()},
         "state": actor.state,

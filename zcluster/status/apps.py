@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from zcluster.status.job_problems import CRASHES_MIN
 from zcluster.status.records import ConsumerStatus, MethodStatus, RecentCalls, ServiceStatus, StreamStatus
 from zcluster.status.replies import Durations, JobRunner
+from zcluster.tasks.failures import headline
 from zcluster.text.formatting import shorten
 
 if TYPE_CHECKING:
@@ -61,7 +62,7 @@ def _describe_service(info: ServiceInfo) -> ServiceStatus:
         name=info.name,
         module=info.module,
         state=_service_state(info),
-        problem=shorten(info.problem, REASON_CHARACTERS_MAX) or None,
+        problem=shorten(headline(info.problem), REASON_CHARACTERS_MAX) or None,
         replicas=info.replicas,
         replicas_starting=info.starting,
         replicas_min=info.replicas_min,
@@ -132,10 +133,10 @@ def _consumer_state(runner: JobRunner, report: ConsumerReport, group: GroupInfo 
     if why_down:
         return "down", why_down
     if report.problem:
-        return "failing", report.problem
+        return "failing", headline(report.problem)
     if group is not None and group.blocked:
         first = group.blocked[0]
-        return "blocked", f"the record at offset {first.offset} fails: {first.error}"
+        return "blocked", f"the record at offset {first.offset} fails: {headline(first.error)}"
     if runner.paused:
         return "unknown", ""
     if report.running:

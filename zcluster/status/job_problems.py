@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from zcluster.base.problems import Facts, Fix, Problem
 from zcluster.status.replies import JobRunner
 from zcluster.system.deployments import Deployment
+from zcluster.tasks.failures import headline
 from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
@@ -169,7 +170,7 @@ def _of_controls(queues: Sequence[QueueInfo]) -> Iterator[tuple[Problem, list[Fi
         name = queue.name
         for function, why in list(queue.unstartable.items())[:FUNCTIONS_MAX]:
             facts = {"queue": name, "function": function, "waiting": queue.functions[function]["waiting"]}
-            reason = escape(why.removeprefix("it could not be started: "))
+            reason = escape(headline(why.removeprefix("it could not be started: ")))
             yield Problem("jobs_cannot_start", facts=facts | {"reason": reason}), [Fix("logs", ("jobs",))]
         if queue.paused:
             facts = {"queue": name, "waiting": queue.counts["waiting"]}

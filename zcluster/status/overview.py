@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.platform.clock import monotonic
 from zcluster.status.records import ActorStatus, JobFunction, StreamStatus
+from zcluster.tasks.failures import headline
 from zcluster.text.formatting import duration_text, size_text, span_text
 
 if TYPE_CHECKING:
@@ -94,7 +95,9 @@ def step_duration_text(step: StepInfo) -> str:
 def step_outcome_text(step: StepInfo) -> str:
     if step.result is not None:
         return repr(step.result)
-    return step.waiting_for or step.error
+    if step.state == "registered" and not step.error:
+        return "runs only if the job fails or is cancelled"
+    return step.waiting_for or headline(step.error)
 
 
 def output_note(client: Client, shown: int, is_cut: bool) -> str:

@@ -8,6 +8,7 @@ also covers the failures that no result shows them: calls inside a chunk of `map
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -18,6 +19,38 @@ from zcluster.text.escaping import escape, escape_lines
 
 EXCEPTION_CHARS_MAX: Final = 300
 TRACEBACK_CHARS_MAX: Final = 8_000
+_REPR: Final = re.compile(r"[\w.]+\(.*")
+_REPR_END: Final = re.compile(r"""['"]?\)$""")
+_ESCAPE: Final = re.compile(r"\\.")
+_ESCAPED_SPACES: Final = {r"\n": "\n", r"\r": "", r"\t": " "}
+_HEADLINE_END: Final = re.compile(r"(?:\n[ \r]*\n|Traceback \(most recent call last\):\n)+")
+_FRAMES: Final = re.compile(r"\A  File .*\n(?: .*\n)*")
+_JOB_ID: Final = re.compile(r"""(?<=\bjob )\\?['"].{1,400}?['"](?= \(\S+\) (?:failed in attempt|was cancelled))""")
+_ADDRESS: Final = re.compile(r"(?<= at )0x[0-9a-f]+(?=>)")
+
+
+def headline(error: str) -> str:
+    r"""Return an error's first paragraph as one line, without a traceback that it quotes. It may be a repr.
+
+    >>> headline("JobFailed: no\n  luck\n\nTraceback ..."), headline(repr(KeyError("no\n\nluck")))
+    ('JobFailed: no luck', "KeyError('no…')")
+    """
+    ending = ""
+    if _REPR.fullmatch(error):
+        closing = _REPR_END.search(error)
+        ending = "…" + (closing[0] if closing else "")
+        error = _ESCAPE.sub(lambda match: _ESCAPED_SPACES.get(match[0], match[0]), error)
+    first, *rest = _HEADLINE_END.split(error.strip())
+    if rest and (not first or first.rstrip(" \n'\"").endswith((":", "("))):  # it only introduces the next paragraph
+        following = rest.pop(0)
+        first += "\n" + _FRAMES.sub("", following)
+    line = " ".join(part.strip() for part in first.split("\n") if part.strip())
+    return line + ending if rest else line
+
+
+def without_ids(text: str) -> str:
+    """Replace the parts in which equal failures differ: the id of a failed job, and the address of an object."""
+    return _ADDRESS.sub("…", _JOB_ID.sub("…", text))
 
 
 class FailedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -38,8 +71,10 @@ class Failure(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def failed_run(client: int, number: int, exception: str, traceback: str = "", calls: int = 1) -> FailedRun:
-    """Build a `FailedRun` whose texts have a bounded length."""
-    exception, traceback = _shorten(exception, EXCEPTION_CHARS_MAX), _shorten(traceback, TRACEBACK_CHARS_MAX)
+    """Build a `FailedRun` whose texts have a bounded length, and whose exception takes one line."""
+    if not traceback and "\n" in exception.strip():
+        traceback = exception
+    exception, traceback = _shorten(headline(exception), EXCEPTION_CHARS_MAX), _shorten(traceback, TRACEBACK_CHARS_MAX)
     return FailedRun(client, number, exception, traceback, calls)
 
 
@@ -60,7 +95,10 @@ def log_entry(failure: Failure, timestamp: str) -> bytes:
 
 
 class FailureGroup(msgspec.Struct, gc=False):
-    """Failures of one function with the same traceback. `worker` and `at` are those of the latest."""
+    """Failures of one function with the same traceback, `without_ids`.
+
+    The texts are those of the first, and `worker` and `at` those of the latest.
+    """
 
     id: int
     function: str
@@ -85,11 +123,11 @@ class RecentFailures:
         added = []
         for failure in failures:
             run = failure.run
-            key = (failure.function, run.exception, run.traceback)
+            key = (failure.function, without_ids(run.exception), without_ids(run.traceback))
             group = self._groups.pop(key, None)
             if group is None:
                 self._last_id = max(now // 1000, self._last_id + 1)  # microseconds: a later router repeats no id
-                group = FailureGroup(self._last_id, *key)
+                group = FailureGroup(self._last_id, failure.function, run.exception, run.traceback)
             self._groups[key] = group
             group.worker, group.at, group.count = worker, now, group.count + run.calls
             if len(self._groups) > self.GROUPS_MAX:

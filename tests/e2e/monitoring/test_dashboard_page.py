@@ -223,6 +223,54 @@ def yearly() -> None:
     pass
 
 
+@zcluster.job(retries=2, backoff=0.01)
+def look_up(key: str) -> None:
+    message = f"no entry\nfor {key}"  # the traceback quotes the next line, which must have no backslash
+    raise LookupError(message)
+
+
+@zcluster.job
+def sell(key: str) -> None:
+    zcluster.current_job().enqueue("look up", look_up, key).result()
+
+
+@pytest.mark.parametrize("cluster", [(1, 1)], indirect=True)
+def test_equal_failures_are_grouped_and_a_job_has_an_address(page: Page, cluster: zcluster.LocalCluster) -> None:
+    odd_id = f"a/b #c?&id=%41+é {MARKUP}"
+    with cluster.connect() as client, client.jobs.run(look_up, sell):
+        job = client.jobs.options(id=odd_id).enqueue(sell, "tea")
+        for each in (job, *client.jobs.enqueue_many(sell, [("tea",), ("milk",)])):
+            each.wait()
+        page.wait(lambda: page.ask("/:sell JobFailed[^\\n]*for tea 2 times/.test($('failures').innerText)"), "a group")
+        assert "\\n" not in page.text("#failures")
+
+        page.click("Application")
+        page.see("#job-failures", "failed in attempt 3: LookupError: no entry for tea")
+        groups = "[...$('job-failures').children]"
+        assert page.ask(f"{groups}.map(row => row.firstChild.textContent)") == ["2 jobs"] * 2 + ["1 job"] * 2
+        page.ask(f"{groups}.find(row => /:sell.*for tea/.test(row.textContent)).firstChild.click()")
+        page.wait(lambda: page.ask("jobs.page?.total") == 2, "the group's jobs")
+
+        page.ask("[...$('job-list').children].find(row => row.innerText.includes('a/b')).querySelector('a').click()")
+        page.see("#linked-job summary", odd_id)
+        address = page.driver.current_url
+        assert "\\n" not in page.text("#linked-job")
+        page.click(job.steps()[0].child)
+        page.see("#linked-job dl", "attempts 1 to 33 times: LookupError: no entry for tea")
+        page.driver.back()
+        page.see("#linked-job summary", odd_id)
+        page.click("Close")
+        assert not page.ask("$('linked-job').checkVisibility()")
+        page.driver.get("about:blank")
+        page.driver.get(address)
+        page.see("#linked-job summary", odd_id)
+        assert page.ask("document.querySelectorAll('img').length") == 0
+
+        client.jobs.purge("failed")
+        page.driver.refresh()
+        page.see("#linked-job", f"there is no job {odd_id!r}")
+
+
 @pytest.mark.parametrize("cluster", [(1, 1)], indirect=True)
 def test_jobs_and_streams(page: Page, server: Dashboard, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
     assert page.text("[role=tab][aria-selected=true]") == "Cluster"

@@ -10,7 +10,7 @@ const JOB_MS = 2000;
 function jobButton(verb, label, subject, about) {
   if (state.read_only) return "";
   const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${subject}`}, label);
-  button.addEventListener("click", () => changeJobs(verb, `${label} ${subject}`, about));
+  button.addEventListener("click", () => changeJobs(verb, `${label} ${subject}`, about, button.closest("#linked-job") ? reportLinked : reportJob));
   return button;
 }
 
@@ -29,7 +29,8 @@ function drawJobSummary(job, row) {
   row.querySelector("summary").replaceChildren(make("b", {}, job.function), make("bdi", {}, job.arguments), " ",
     make("span", {}, job.note), " ", make("small", {}, `${job.state} · ${job.label} · ${dateAndTime(job.at)}`));
   const actions = [...job.awaits_retry ? [["retry_job_now", "Retry now"]] : [], ...JOB_BUTTONS[job.state]];
-  row.lastChild.replaceChildren(...actions.map(([verb, label]) => jobButton(verb, label, job.label, `${job.queue}/${job.id}`)));
+  row.lastChild.replaceChildren(...actions.map(([verb, label]) => jobButton(verb, label, job.label, `${job.queue}/${job.id}`)),
+    jobLink(job, "Open"));
 }
 
 async function loadJob({queue, id}) {
@@ -81,27 +82,52 @@ function stepTable(steps) {
   table.tBodies[0].append(...steps.map(step => stackedRow(table,
     make("th", {scope: "row"}, make("bdi", {}, step.name), " ", make("small", {}, step.kind), " ", step.child ? jobLink(step.child) : ""),
     make("td", {class: step.state === "failed" ? "wrong" : ""}, step.state),
-    make("td", {}, step.ended_at ? dateAndTime(step.ended_at) : "-"), make("td", {}, step.took), make("td", {}, step.outcome))));
+    make("td", {}, step.ended_at ? dateAndTime(step.ended_at) : "-"), make("td", {}, step.took), make("td", {}, step.error ? make("pre", {}, step.error) : step.outcome))));
   return table;
 }
 
-/** A link to a child or parent, which opens above the list, so that the search stays. */
-function jobLink(job) {
-  const link = make("button", {type: "button", class: "link"}, job.label);
-  link.addEventListener("click", async () => {
-    const found = await loadJob(job);
-    if (found.problem) return reportJob(found.problem, true);
-    const row = jobRow(found);
-    $("linked-job").hidden = false;
-    $("linked-row").replaceChildren(row);
-    row.firstChild.open = true;
-    $("linked-job").scrollIntoView();
-    row.querySelector("summary").focus();
-  });
+// -- a job's address --------------------------------------------------------------------------------------------------
+// "#job?queue=Q&id=I" shows a job at the top of the page, so that the search stays. A link that has only this part
+// keeps the token of the page's address.
+const JOB_ADDRESS = "#job?";
+// address: the one that the section is drawn for. nextLoad: when to ask again for a job that could not be shown.
+const linked = {address: "", label: "", nextLoad: Infinity};
+const reportLinked = (text, wrong = false) => report(text, wrong, $("linked-outcome"));
+
+function addressedJob() {
+  if (!location.hash.startsWith(JOB_ADDRESS)) return null;
+  const fields = new URLSearchParams(location.hash.slice(JOB_ADDRESS.length));
+  return {queue: fields.get("queue") ?? "", id: fields.get("id") ?? ""};
+}
+
+function jobLink({queue, id, label}, text = label) {
+  const link = make("a", {href: JOB_ADDRESS + query({queue, id}), "aria-label": `${text === label ? "Job" : text} ${label}`}, text);
+  link.addEventListener("click", () => link.hash === location.hash && $("linked-job").scrollIntoView());
   return link;
 }
 
-function closeLinkedJob() {
-  $("linked-job").hidden = true;
-  $("linked-row").replaceChildren();
+async function drawLinkedJob() {
+  const job = addressedJob(), address = job ? location.hash : "", isNew = address !== linked.address;
+  if (isNew) {
+    Object.assign(linked, {address, label: "", nextLoad: job ? 0 : Infinity});
+    $("linked-job").hidden = !job;
+    $("linked-row").replaceChildren();
+    $("linked-outcome").textContent = "";
+    if (job) scrollTo(0, 0);
+  }
+  if (performance.now() < linked.nextLoad) return;
+  linked.nextLoad = Infinity;
+  const found = await loadJob(job);
+  if (address !== linked.address) return;
+  if (found.problem) {
+    linked.nextLoad = performance.now() + JOB_MS;
+    $("linked-row").replaceChildren(make("span", {class: "wrong"}, found.problem));
+    return;
+  }
+  const row = jobRow(found);
+  linked.label = found.label;
+  $("linked-row").replaceChildren(row);
+  drawJobDetails(found, row.firstChild.lastChild);
+  row.firstChild.open = true;
+  if (isNew) row.querySelector("summary").focus({preventScroll: true});
 }

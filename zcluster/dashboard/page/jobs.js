@@ -130,7 +130,7 @@ function drawChoices(field, names) {
 function searchJobs(changes, cursors = []) {
   Object.assign(jobs, {search: {...jobs.search, ...changes}, cursors, page: null, listed: "", nextLoad: 0});
   for (const field of TYPED_FIELDS) {
-    if (field in changes && typed(field) !== changes[field]) $(`search-${field}`).value = changes[field];
+    if (field in changes && typed(field) !== changes[field]) $(`search-${field}`).value = oneLine(changes[field]);
   }
   $("job-title").textContent = `${searchTitle(jobs.search)}: searching …`;
   drawListButtons();
@@ -138,7 +138,13 @@ function searchJobs(changes, cursors = []) {
   drawJobs();
 }
 
-const typed = field => $(`search-${field}`).value.trim();
+const oneLine = text => text.replaceAll("\n", " ");
+
+/** A field cannot hold the line breaks of a group's error, so that error stays until the field is edited. */
+function typed(field) {
+  const text = $(`search-${field}`).value.trim();
+  return text === oneLine(jobs.search[field]) ? jobs.search[field] : text;
+}
 
 function searchTyped() {
   const texts = Object.fromEntries(TYPED_FIELDS.map(field => [field, typed(field)]));
@@ -158,7 +164,7 @@ function startJobs() {
   $("jobs-next").addEventListener("click", () => searchJobs({}, [...jobs.cursors, jobs.page.next]));
   $("jobs-previous").addEventListener("click", () => searchJobs({}, jobs.cursors.slice(0, -1)));
   $("retry-all").addEventListener("click", retryAll);
-  $("linked-close").addEventListener("click", closeLinkedJob);
+  $("linked-close").addEventListener("click", () => chooseTab("application"));
 }
 
 async function retryAll() {
@@ -168,8 +174,8 @@ async function retryAll() {
   $("retry-all").disabled = false;
 }
 
-async function changeJobs(verb, label, about) {
-  await act(verb, label, about, reportJob);
+async function changeJobs(verb, label, about, tell = reportJob) {
+  await act(verb, label, about, tell);
   Object.assign(jobs, {listed: "", nextLoad: 0});
 }
 
@@ -219,11 +225,26 @@ function drawListButtons() {
   $("jobs-next").disabled = !page?.next;
 }
 
+/** Each group of equal failures has a button that searches for its jobs. */
+function drawEqualFailures({failures, failures_left_out: leftOut}) {
+  const list = $("job-failures"), key = JSON.stringify([failures, leftOut]);
+  list.hidden = !failures.length;
+  if (list.dataset.key === key) return;
+  list.dataset.key = key;
+  list.replaceChildren(...failures.map(group => {
+    const times = `${count(group.count)} ${group.count === 1 ? "job" : "jobs"}`;
+    const button = make("button", {type: "button", class: "small", "aria-label": `Find ${times} with ${group.error}`}, times);
+    button.addEventListener("click", () => searchJobs(group.search));
+    return make("div", {}, button, make("span", {}, make("b", {}, group.function), " ", make("bdi", {class: "wrong"}, group.error)));
+  }), leftOut ? make("small", {}, `and ${count(leftOut)} with other errors`) : "");
+}
+
 /** Rows are kept and never moved, so that an open traceback, a selection and the focus stay. */
 function drawJobList(search, page) {
   jobs.page = page;
   $("job-title").textContent = searchTitle(search) + extentText(search, page);
   drawListButtons();
+  drawEqualFailures(page);
   $("job-list").classList.remove("stale");
   if ($("job-list").dataset.search !== query(search)) {  // another search has another order
     $("job-list").dataset.search = query(search);

@@ -10,7 +10,7 @@ function drawHead() {
   $("facts").textContent = "";
   if (cluster) {
     $("cluster").textContent = cluster;
-    document.title = `${cluster}: ${STATES[state.state]}`;
+    document.title = `${linked.label ? `${linked.label} · ` : ""}${cluster}: ${STATES[state.state]}`;
     const leads = state.leader ? `${state.leader_word} ${state.leader}` : `no ${state.leader_word}`;
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
     if (!stopped && state.archive) $("facts").textContent += ` · archive ${state.archive}`;
@@ -63,6 +63,7 @@ function drawNodes() {
 
 function draw() {
   drawHead();
+  drawLinkedJob();
   if (openTab === "cluster") {
     drawRing();
     drawNumbers();

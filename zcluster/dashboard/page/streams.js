@@ -35,6 +35,13 @@ function drawStreamTable(described) {
   ]));
 }
 
+/** One sentence for blocked records with equal errors. */
+function blockedText([first, ...others]) {
+  const attempts = `${first.attempts} failed ${first.attempts === 1 ? "attempt" : "attempts"}`;
+  const more = others.length ? `, and at ${count(others.length)} more with the same error` : "";
+  return `Blocked at offset ${count(first.offset)} after ${attempts}${more}: ${first.error}`;
+}
+
 function groupRows(stream, group) {
   const part = (number, kind) => {
     const element = make("i", {class: kind});
@@ -43,7 +50,7 @@ function groupRows(stream, group) {
   };
   const bar = make("div", {class: "progress", "aria-hidden": "true"}, part(Math.max(0, stream.records - group.lag), "done"), part(group.lag, "waiting"));
   const members = `${group.members.length} ${group.members.length === 1 ? "member" : "members"}`;
-  const problems = group.blocked.map(record => `Blocked at offset ${count(record.offset)} after ${record.attempts} failed ${record.attempts === 1 ? "attempt" : "attempts"}: ${record.error}`);
+  const problems = [...new Set(group.blocked.map(record => record.error))].map(error => blockedText(group.blocked.filter(record => record.error === error)));
   if (group.compacted) problems.push("Retention has removed records that this group has not read. It waits for skip_lost() or a seek.");
   return [
     make("tr", {class: "group"}, make("th", {scope: "row"}, group.name, make("small", {}, ` ${members}`)),

@@ -1,4 +1,4 @@
-// The tabs. The address names the chosen one after "#", so that a reload and the Back button keep it.
+// The tabs. The address names the chosen one or a job after "#", so that a reload and the Back button keep it.
 
 const TABS = ["application", "cluster"];
 let openTab = null;  // null until the first answer has shown whether there is an application
@@ -18,6 +18,7 @@ function showTab(name) {
 function followAddress() {
   const named = location.hash.slice(1);
   if (TABS.includes(named)) showTab(named);
+  else if (addressedJob()) showTab("application");
   else if (state) showTab(hasApplication() ? "application" : "cluster");
   if (state) draw();
 }
