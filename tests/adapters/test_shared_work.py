@@ -24,8 +24,9 @@ from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, encode
 from zcluster.jobs.model.request import CLOCK
-from zcluster.jobs.runner import loop, outages
+from zcluster.jobs.runner import loop
 from zcluster.jobs.runner.arrival import list_by_arrival
+from zcluster.jobs.workflow import outages
 from zcluster.system.shared_data import RESTORE_KEY, Addresses
 
 MISSING = missing("etcd") or missing("nats")

@@ -39,7 +39,7 @@ from zcluster.jobs.model.definition import Function
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner.job_runner import require_workers
 from zcluster.jobs.runner.launch import Fork
-from zcluster.jobs.runner.logs import use_default_handler
+from zcluster.jobs.workflow.logs import use_default_handler
 from zcluster.release.keeping import keep
 from zcluster.services.definition import Service
 from zcluster.shipping.setup import own_modules

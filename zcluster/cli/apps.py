@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.tasks.failures import headline
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, nanoseconds_text, plural
 
@@ -64,7 +65,7 @@ def _lines(deployed: AppInfo, command: str) -> Iterator[str]:
             rows.append(("service", name))
     for consumer in deployed.consumers:
         rows += [("consumer", _consumer_text(consumer)), ("  problem", consumer.problem)]
-        rows += [("  pace", consumer.pace), ("  last error", consumer.last_error)]
+        rows += [("  pace", consumer.pace), ("  last error", headline(consumer.last_error or ""))]
         rows += [("  warning", warning) for warning in consumer.warnings]
     yield from (f"  {label:<12}  {text}" for label, text in rows if text)
 
@@ -96,7 +97,7 @@ def _method_rows(method: MethodStatus) -> Iterator[tuple[str, str]]:
     known += [f"{name} {percentile_text(seconds)}" for name, seconds in percentiles.items() if seconds]
     yield "    recent", ", ".join([plural(recent.calls, "call"), *known])
     if method.last_error is not None:
-        yield "    error", f"{relative_text(method.last_error.at_ms / 1000)}: {method.last_error.text}"
+        yield "    error", f"{relative_text(method.last_error.at_ms / 1000)}: {headline(method.last_error.text)}"
 
 
 def _consumer_text(consumer: ConsumerInfo) -> str:

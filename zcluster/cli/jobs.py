@@ -41,6 +41,7 @@ from zcluster.cli.undeploy import undeploy
 from zcluster.errors import NoQuorum, NotRunning, Timeout, UnknownJob
 from zcluster.status import overview
 from zcluster.status.plain import plain
+from zcluster.tasks.failures import headline
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, plain_table, plural, shorten
 
@@ -195,7 +196,7 @@ def list_jobs(app: App, /, state: State | None, newest: bool, limit: int, after:
     rows = [
         [
             *(info.id, info.queue, info.function, info.state, str(info.attempt), relative_text(info.enqueued_at)),
-            shorten(info.waiting_for or info.error or "", NOTE_CHARACTERS_MAX),
+            shorten(info.waiting_for or headline(info.error), NOTE_CHARACTERS_MAX),
         ]
         for info in infos
     ]
@@ -244,7 +245,7 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
         "started": info.started_at and moment_text(info.started_at),
         "ended": info.ended_at and moment_text(info.ended_at),
         **overview.job_values(info),
-        "error": info.error,
+        "error": headline(info.error),
     }
     for label, value in fields.items():
         if value:
@@ -252,7 +253,7 @@ def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -
     if steps:
         app.show("\n".join(["", *_step_table(steps)]))
     attempts = [
-        [str(attempt.attempt), moment_text(attempt.ended_at), shorten(attempt.error, NOTE_CHARACTERS_MAX)]
+        [str(attempt.attempt), moment_text(attempt.ended_at), shorten(headline(attempt.error), NOTE_CHARACTERS_MAX)]
         for attempt in info.attempts
     ]
     if attempts:
@@ -399,7 +400,7 @@ def _show_outcome(app: App, info: JobInfo) -> int:
         return 0
     if info.state == "failed":
         kind = "JobFailed"
-        reason = f"failed: {info.error}"
+        reason = f"failed: {headline(info.error)}"
     else:
         kind = "JobCancelled"
         reason = "was cancelled"

@@ -31,6 +31,7 @@ from zcluster.cli.shared.values import line_text, not_found, timeout_option, val
 from zcluster.cli.trend import group_trends
 from zcluster.status import overview
 from zcluster.status.plain import plain
+from zcluster.tasks.failures import headline
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import count_text, plain_table, plural, shorten, size_text
 
@@ -145,7 +146,7 @@ def _group_problems(group: GroupInfo, command: str) -> Iterator[str]:
         yield f"Compacted: retention has removed records that {subject} has not read"
         yield f"Fix: to go on without them: {command} streams skip-lost {shlex.join([group.stream, group.name])}"
     for record in group.blocked:
-        times, error = plural(record.attempts, "time"), shorten(record.error, ERROR_CHARACTERS_MAX)
+        times, error = plural(record.attempts, "time"), shorten(headline(record.error), ERROR_CHARACTERS_MAX)
         yield f"Blocked: {subject} has failed {times} at offset {record.offset}: {error}"
         read = f"{command} streams read {shlex.quote(group.stream)} --from {record.offset} --limit 1"
         yield f"Fix: correct the consumer, or give its group dead_letters=; see the record: {read}"

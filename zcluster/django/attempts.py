@@ -35,9 +35,9 @@ from zcluster.jobs.model.info import JobInfo, seconds
 from zcluster.jobs.model.records import INLINE_BYTES_MAX
 from zcluster.jobs.model.transitions import Raised, is_final
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.runner.logs import stored_exception
 from zcluster.jobs.values import PLAIN
 from zcluster.jobs.workflow.direct import current_job
+from zcluster.jobs.workflow.logs import stored_exception
 from zcluster.jobs.workflow.uncommitted import WaitInTransaction
 from zcluster.tasks import interrupt
 

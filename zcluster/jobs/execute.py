@@ -42,12 +42,23 @@ from zcluster.jobs.model.transitions import (
     Suspended,
 )
 from zcluster.jobs.retries import RETRY_AFTER, outcome_of
-from zcluster.jobs.runner import logs, outages, output, rate
-from zcluster.jobs.runner.spans import note_report, run_span
 from zcluster.jobs.values import NONE, signature_of
-from zcluster.jobs.workflow import child_retries, compensations, event_loop, parameters, receiving, restarting, stacks
+from zcluster.jobs.workflow import (
+    child_retries,
+    compensations,
+    event_loop,
+    logs,
+    outages,
+    output,
+    parameters,
+    rate,
+    receiving,
+    restarting,
+    stacks,
+)
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Ending, Halt, Journal, Replaced, Restart, Suspend, patiently
 from zcluster.jobs.workflow.run import Run, current
+from zcluster.jobs.workflow.spans import note_report, run_span
 from zcluster.platform.clock import monotonic_ns
 from zcluster.shipping.program import NAME_ATTRIBUTE
 from zcluster.shipping.setup.environment import working_directory

@@ -1,5 +1,5 @@
-"""An alias of `zcluster.jobs.runner.logs`, kept for programs that import this path."""
+"""An alias of `zcluster.jobs.workflow.logs`, kept for programs that import this path."""
 
-from zcluster.jobs.runner.logs import JobFilter
+from zcluster.jobs.workflow.logs import JobFilter
 
 __all__ = ["JobFilter"]

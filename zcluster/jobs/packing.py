@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.guest import fakes
-from zcluster.jobs.model.difference import ATOMS, is_model, model_fields, parts
+from zcluster.jobs.difference import ATOMS, is_model, model_fields, parts
 
 MARK: Final = "\0zcluster"
 _MARK_BYTES: Final = MARK.encode()

@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster.base.signatures import read_signature
 from zcluster.errors import WrongType
-from zcluster.jobs.model.difference import ATOMS, difference
+from zcluster.jobs.difference import ATOMS, difference
 from zcluster.jobs.packing import fill_defaults, pack, unpacker
 from zcluster.jobs.packing import pack_atoms as _encode
 
@@ -73,13 +73,13 @@ class Converter:
         """Decode a value that a workflow has had before, even if the checks of its class no longer pass."""
         if self.is_plain:
             return self.decode(data)
-        from zcluster.jobs.model import restoring
+        from zcluster.jobs import restoring
 
         return restoring.decode_again(self._annotation, self.decode, bytes(data))
 
     def explain(self, error: msgspec.ValidationError) -> str:
         """Return the message of an error of `decode`, with the names of fields for their positions."""
-        from zcluster.jobs.model.field_names import with_field_names
+        from zcluster.jobs.field_names import with_field_names
 
         return with_field_names(str(error), self._annotation)
 

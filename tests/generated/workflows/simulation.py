@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import math
 import selectors
 import threading
 import time
@@ -21,8 +22,9 @@ from tests.unit.coordination.memory import Client, Store
 from zcluster.base import wire
 from zcluster.coordination import steps
 from zcluster.jobs import execute
-from zcluster.jobs.calls import messages
+from zcluster.jobs.calls import messages, single_job
 from zcluster.jobs.model import records, request, transitions
+from zcluster.jobs.model.definition import required_spec
 from zcluster.jobs.values import decode_plain
 from zcluster.jobs.workflow import event_loop
 from zcluster.jobs.workflow.run import current
@@ -197,18 +199,29 @@ class Life(Store):
     def retry(self) -> None:
         self._commit(transitions.retry(KEYS, self.job(), self.now()))
 
-    def send(self, name: str, value: object) -> None:
+    def send(self, name: str, value: object) -> bool:
         data = KEYS.data("job", self.job().record)
-        steps.run(self.client.kv, messages.send(KEYS, data, name, records.encode(value), None))
+        with self._simulated_clock():
+            return steps.run(self.client.kv, messages.send(KEYS, data, name, records.encode(value), None))
+
+    def cancel(self, undo: bool = True) -> bool:
+        with self._simulated_clock():
+            return steps.run(self.client.kv, single_job.cancel(single_job.Handle("default", "job", ""), True, undo))
+
+    def is_signalled(self) -> bool:
+        """Return whether a signal has come for which the job waits."""
+        record = self.job().record
+        names = (record.wait.signal, *record.wait.signals) if record.wait and record.wait.pending else ()
+        return any(KEYS.signal(KEYS.data("job", record).ref, name) in self.data for name in names)
 
     def run_once(self, function: Callable[..., Any], *, skip_delays: bool = False) -> records.JobRecord:
         """Let the time pass for which the job waits, run it, and return its new record."""
         record = self.job().record
-        signal = KEYS.signal(KEYS.data("job", record).ref, record.wait.signal if record.wait else "")
-        is_expired = bool(record.due) and signal not in self.data
+        is_expired = bool(record.due) and not self.is_signalled()
         if is_expired and not skip_delays:
             self.seconds = max(self.seconds, (record.due - EPOCH) / 1e9)
-        self._commit(transitions.claim(KEYS, self.job(), "runner", POLICY, is_expired, self.now()))
+        policy = POLICY._replace(retries=required_spec(function).retries)
+        self._commit(transitions.claim(KEYS, self.job(), "runner", policy, is_expired, self.now()))
         with self.process():
             task = execute.JobTask(execute.Target(function, "default", "runner", b"", "", hooks=((), ())))
             outcome, _ = contextvars.Context().run(task.run, "job", self.job().value)
@@ -216,7 +229,11 @@ class Life(Store):
             outcome, self._at_death = transitions.Lost("it was killed", charged=False), None
         if isinstance(outcome, transitions.Suspended) and outcome.wait is not None:
             self.notes.append(Note("suspended", outcome.wait.step, self.seconds))
-        self._commit(transitions.settle(KEYS, self.job(), outcome, POLICY, RUNS_MAX, self.now()))
+        write = transitions.settle(KEYS, self.job(), outcome, policy, RUNS_MAX, self.now())
+        if record.undoing is None:
+            has_any = transitions.undo_signal(KEYS, "job", record) in self.data
+            write = transitions.with_compensations(KEYS, self.job(), write, has_any)
+        self._commit(write)
         return self.job().record
 
     def finish(self, function: Callable[..., Any]) -> Any:
@@ -232,11 +249,12 @@ class Life(Store):
             return f"{record.state}: {record.error}"
         return decode_plain(record.result or self.data[KEYS.data("job", record).result].value)
 
-    def finish_children(self) -> None:
-        """Let each waiting child return its first argument."""
+    def finish_children(self, limit: float = math.inf) -> None:
+        """Let the oldest waiting children return their first argument."""
         for key in self.client.kv.list(KEYS.jobs):
             child = self.job(key.removeprefix(KEYS.jobs))
-            if child.record.parent is not None and child.record.state == "waiting":
+            if child.record.parent is not None and child.record.state == "waiting" and limit > 0:
+                limit -= 1
                 self._commit(transitions.claim(KEYS, child, "runner", POLICY, False, self.now()))
                 returned = transitions.Returned(records.encode(decode_plain(child.record.arguments)[0][0]))
                 self._commit(transitions.settle(KEYS, self.job(child.id), returned, POLICY, 1, self.now()))

@@ -16,7 +16,7 @@ from zcluster.jobs.model import records
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Lost, Outcome, Raised, Write
-from zcluster.jobs.runner import logs
+from zcluster.jobs.workflow import logs
 from zcluster.jobs.workflow.journal import Journal
 from zcluster.jobs.workflow.run import Run, current
 from zcluster.tasks.interrupt import Interrupted

@@ -14,7 +14,7 @@ import msgspec
 import pydantic
 import pytest
 
-from zcluster.jobs.model.difference import difference
+from zcluster.jobs.difference import difference
 from zcluster.jobs.packing import pack
 from zcluster.jobs.values import Converter
 

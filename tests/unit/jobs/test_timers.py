@@ -221,7 +221,9 @@ def test_a_delay_that_differs_slightly_keeps_its_deadline() -> None:
     assert outcome(limited(inexact, timed_flows.naps, 100)) == ("late", 100)
 
 
-@pytest.mark.parametrize(("wait", "remedy"), [(receive, "own `timeout`"), (bare_sleep, "await the sleep")])
+@pytest.mark.parametrize(
+    ("wait", "remedy"), [(receive, "own `timeout`"), (receive, "run.aio.receive"), (bare_sleep, "await run.aio.sleep")]
+)
 def test_a_wait_under_a_timeout_warns(wait: Callable, remedy: str, caplog: pytest.LogCaptureFixture) -> None:
     outcome(limited(timeout, lambda: wait(DAY), 100))
     assert remedy in caplog.text

@@ -3,7 +3,7 @@
 enqueueing    storing new jobs; `declarations` has a function's options, and `room` keeps room in the store
 single_job    finding, following and changing one job; `messages` has the values of `send`
 overview      reading queues; `search` finds jobs, and `step_report` describes a workflow's steps
-bulk          changing many jobs
+bulk          changing many jobs; `leftovers` deletes the data of those that are gone
 controls      pauses and stored schedules
 """
 

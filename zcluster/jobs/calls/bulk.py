@@ -21,7 +21,7 @@ from zcluster.jobs import options
 from zcluster.jobs.calls import leftovers, search
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.calls.room import transact
-from zcluster.jobs.calls.single_job import StoredJob, function_name, named_queues, retry_write
+from zcluster.jobs.calls.single_job import StoredJob, cancel_write, function_name, named_queues, retry_write
 from zcluster.jobs.model import records, retention, transitions
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.info import JobInfo
@@ -30,8 +30,8 @@ from zcluster.jobs.model.transitions import Write
 from zcluster.platform.clock import monotonic
 
 PAGE: Final = 200
-BATCH: Final = 25
-"""The jobs of one transaction. Each takes up to four operations, and etcd allows 128."""
+BATCH: Final = 20
+"""The jobs of one transaction. Each takes up to six operations, and etcd allows 128."""
 PAUSE_SHARE: Final = 1.0
 """The pause after a transaction, as a multiple of the time that it took."""
 PAUSE_S_MAX: Final = 0.05
@@ -157,10 +157,9 @@ def cancel_all(
     sweep = _Sweep(progress)
 
     def decide(job: StoredJob) -> Steps[Write | None]:
-        yield from ()  # a `Decide` is a generator, although this one reads nothing
-        if not selection.matches(job.record):
+        if not selection.matches(job.record) or records.is_being_cancelled(job.record):
             return None
-        return transitions.cancel(QueueKeys(job.queue), job, time.time_ns())
+        return (yield from cancel_write(job))
 
     yield from sweep.run(queue, decide)
     return sweep.count

@@ -52,7 +52,7 @@ class BaseJob(Generic[C]):
         return self._handle.directory, self.queue, self.id
 
     def _read_output(self, stored: StoredJob, limit: int) -> list[OutputLine]:
-        from zcluster.jobs.runner import output
+        from zcluster.jobs.workflow import output
 
         checked_integer("limit", limit, 1)
         host = self._client.systems.tasks.spec

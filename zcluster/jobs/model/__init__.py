@@ -7,5 +7,5 @@ definition    the decorator; `schedule` has cron lines, and `django_tasks` recog
 request       a new job; `shell_arguments` has arguments from a command line
 info          the reports that users see; `exceptions` describes an exception
 presence      the proof that a process is alive
-difference    comparing a value with its decoded copy; `restoring` decodes a workflow's values after a deploy
+retention     when ended jobs may be deleted, and how
 """

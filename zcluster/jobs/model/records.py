@@ -6,8 +6,8 @@
                         stored-schedule/NAME StoredSchedule
                         paused               PauseRecord; no job is claimed while it exists
                         gave-way             GaveWayRecord
-                        signal/REF/NAME      empty; the job REF has been sent a value, its child has ended, or it has
-                                             registered a compensation
+                        signal/REF/NAME      empty; the job REF has been sent a value, its child has ended, it has
+                                             registered a compensation, or it is being deleted (see `retention`)
                         summary              SummaryRecord
                         turn                 changes with every claim that a limit or a key depends on
                         turn/FUNCTION        the same for a limit across queues; see `neighbours`

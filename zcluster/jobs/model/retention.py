@@ -27,7 +27,7 @@ def needs_child(record: JobRecord, parent: Parent, now: int = NEVER) -> bool:
     Args:
         now: if given, a done job keeps its children until its own `keep` is over. Otherwise it keeps none.
     """
-    if record.created != parent.created:
+    if record.created != parent.created or record.generation > parent.generation:
         return False
     return record.state != "done" or (now != NEVER and now < record.ended + record.keep)
 

@@ -1,15 +1,12 @@
 """The job runner, which claims jobs, starts their runs, and stores their outcomes.
 
-    scheduler     its decisions: what to write, start and stop. Pure, like its parts: `workload` (its own runs),
-                  `timetable` (schedules), `sweeper` (deletions) and `sharing` (hosts)
-    loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
-    job_runner    `JobRunner`, with one loop for each queue
-    scout         its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
-                  `board` keep limits and pauses across queues
-    launch        where a run goes: to a worker as a task, or to one of the job runner's own processes
-
-In a job's process, `jobs.execute` uses `rate`, `logs`, `output` (what a job has printed), `spans` and `outages`
-(failures that an absent etcd or NATS caused).
+scheduler     its decisions: what to write, start and stop. Pure, like its parts: `workload` (its own runs),
+              `timetable` (schedules), `sweeper` (deletions) and `sharing` (hosts)
+loop          the I/O around one scheduler; `arrival` has the order of a key's jobs on several hosts
+job_runner    `JobRunner`, with one loop for each queue
+scout         its work beyond its queues: it stores declarations, and finds jobs for `adoption`. `neighbours` and
+              `board` keep limits and pauses across queues
+launch        where a run goes: to a worker as a task, or to one of the job runner's own processes
 """
 
 from typing import TYPE_CHECKING

@@ -50,12 +50,11 @@ from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.model.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
 from zcluster.jobs.processes import Displaced
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.runner import logs
 from zcluster.jobs.runner.arrival import Listing, RevisionLister, list_by_arrival
 from zcluster.jobs.runner.board import Board
 from zcluster.jobs.runner.launch import Launcher
 from zcluster.jobs.runner.scheduler import Batch, Scheduler
-from zcluster.jobs.workflow import stacks
+from zcluster.jobs.workflow import logs, stacks
 from zcluster.jobs.workflow.journal import LOGGER
 from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.futures import stop_tasks

@@ -39,12 +39,12 @@ from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.records import JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.model.schedule import CLOCK_TOLERANCE, NEVER, Schedule
 from zcluster.jobs.model.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Suspended, Write
-from zcluster.jobs.runner import rate
 from zcluster.jobs.runner.neighbours import Neighbours, QueueView, Usage
 from zcluster.jobs.runner.sharing import ABSTENTION, Peers, bucket_of
 from zcluster.jobs.runner.sweeper import Sweeper
 from zcluster.jobs.runner.timetable import Declared, Timetable
 from zcluster.jobs.runner.workload import SHARED, Actions, Workload
+from zcluster.jobs.workflow import rate
 
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
 """The time between summaries, and between deletions of expired jobs."""

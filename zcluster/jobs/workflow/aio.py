@@ -43,9 +43,7 @@ class AsyncWaits:
         Raises:
             JobFailed, JobCancelled, Timeout, Conflict: as for `Child.result`.
         """
-        from zcluster.jobs.workflow.run import Child
-
-        if not isinstance(child, Child):
+        if not hasattr(child, "_result_async"):
             raise WrongType(f"run.aio.result takes a child from run.enqueue(...), not a {type(child).__name__}")
         result: T = await child._result_async(remaining_timeout(timeout))
         return result

@@ -111,6 +111,10 @@ def store(journal: Journal, name: str, call: ChildCall) -> bytes:
         holder, writes = _plan(journal, template, job, chosen)
         if chosen.transaction is not None:
             journal.fence(chosen.transaction)
+            earlier = enqueueing.holder_in_transaction(chosen, QueueKeys(template.queue), holder)
+            if earlier is not None:
+                _check_function(template, earlier.id, earlier.record)
+                value, writes = records.encode((template.queue, earlier.id)), []
             for write in (journal.step_write(name, "enqueue", value), *writes):
                 add_write(chosen.transaction, write)
             return value
@@ -141,15 +145,19 @@ def _is_usable(journal: Journal, template: Template, job: NewJob, holder: str) -
     if value is None:
         return False
     record = records.JOB.read(key, value)
+    _check_function(template, holder, record)
+    warning = enqueueing.taken_warning(job, record)
+    if warning:
+        warnings.warn(warning, enqueueing.IdTaken, stacklevel=5)
+    return True
+
+
+def _check_function(template: Template, holder: str, record: JobRecord) -> None:
     if record.function != template.record.function:
         raise Conflict(
             f"the id or unique text of the child belongs to job {holder!r}, which calls {record.function} and not "
             f"{template.record.function}; choose another"
         )
-    warning = enqueueing.taken_warning(job, record)
-    if warning:
-        warnings.warn(warning, enqueueing.IdTaken, stacklevel=5)
-    return True
 
 
 # -- waiting for a child ----------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from __future__ import annotations
 import inspect
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any, Final
@@ -145,8 +145,8 @@ def run_all(journal: Journal) -> None:
         CompensationFailed: One of them has raised an exception. The next run begins with it.
     """
     for number, compensation in _remaining(journal):
-        with _calling(journal, number, compensation) as call:
-            result = call()
+        with _calling(journal, number, compensation):
+            result = pickles.load(compensation.call)()
             if inspect.iscoroutine(result):
                 event_loop.run(result)
 
@@ -154,8 +154,8 @@ def run_all(journal: Journal) -> None:
 async def await_all(journal: Journal) -> None:
     """Like `run_all`, on the running loop."""
     for number, compensation in _remaining(journal):
-        with _calling(journal, number, compensation) as call:
-            result = call()
+        with _calling(journal, number, compensation):
+            result = pickles.load(compensation.call)()
             if inspect.isawaitable(result):
                 await result
 
@@ -167,12 +167,12 @@ def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
 
 
 @contextmanager
-def _calling(journal: Journal, number: int, compensation: Compensation) -> Iterator[Callable[[], Any]]:
+def _calling(journal: Journal, number: int, compensation: Compensation) -> Iterator[None]:
     """Surround the call of a compensation, and store that it has run. For its inner steps, it counts as a step."""
     began, failure = time.time_ns(), ""
     token = enclosing_step.set(f"{compensation.name}\tundo {number}")
     try:
-        yield lambda: pickles.load(compensation.call)()
+        yield
     except Retry:
         raise
     except Abort as error:

@@ -373,7 +373,7 @@ class Run:
     @overload
     def enqueue(self, name: str, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Child[Any]: ...
     def enqueue(self, name: str, function: Any, /, *args: Any, **kwargs: Any) -> Child[Any]:
-        """Enqueue a child job, once in the life of this job. The child is kept as long as this job.
+        """Enqueue a child job, once in the life of this job. The child stays while this job may need it.
 
         The child has this job's metadata, unless `options` gives it other.
 

@@ -102,8 +102,9 @@ def _wait(journal: Journal, wait: Wait, duration: int | None, interval: int = 0)
         name = records.retried_step(wait.step) or wait.step
         if timeline.has_timeouts():
             LOGGER.warning(
-                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s",
+                "no timeout of asyncio can end the wait for %r, so timeouts stand still during it. To limit it, %s%s",
                 name,
+                "use that call's own `timeout`, or " if wait.signal else "",
                 _advice(wait),
             )
         elif timeline.has_other_branches() and (wait.signal or enclosing_step.get()):
@@ -116,4 +117,4 @@ def _advice(wait: Wait) -> str:
     if records.retried_step(wait.step):
         return "make the function of that step an `async def`"
     call = "result(child)" if records.is_for_child(wait) else "receive(...)" if wait.signal else "sleep(...)"
-    return f"write `await run.aio.{call}`, outside any step"
+    return f"await run.aio.{call}, outside any step"

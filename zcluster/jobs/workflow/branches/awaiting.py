@@ -376,7 +376,7 @@ def timeline_for_wait(journal: Journal, name: str) -> Timeline | None:
     if len(asyncio.all_tasks()) > 1:
         journal.warn_once(
             "holds up",
-            f"the wait for {name!r} holds up the other tasks of job {journal.id}, because they run on the program's own "
+            f"the wait for {name!r} holds up the other tasks of job {journal.id}, because they run on another "
             "event loop. To let them go on, make the job function an `async def`, on asyncio's loop or on uvloop",
         )
     return None

@@ -132,7 +132,7 @@ class History:
         return False
 
     def timeout_delay(self) -> float | None:
-        """Return the delay of the timer that is this run's latest event apart from cancellations, if that is a timer."""
+        """If this run's latest event apart from cancellations is a timer, return its delay."""
         for position in reversed(range(self.position)):
             entry = self._entries[position]
             if not entry.is_cancelled:

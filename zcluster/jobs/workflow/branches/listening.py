@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from zcluster.jobs.workflow.waits import Arrival
 
 LOOK_MIN_S: Final = 0.05
-LOOK_MAX_S = 1.0
+LOOK_MAX_S: Final = 1.0
 LOOK_SHARE: Final = 0.1
 """The time between two looks, as a share of the time since something last arrived or began to be awaited."""
 SIGNALS_MAX: Final = 100

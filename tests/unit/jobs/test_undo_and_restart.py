@@ -1,0 +1,195 @@
+"""Compensations, and beginning a job again."""
+
+from __future__ import annotations
+
+import threading
+from datetime import date
+
+import pytest
+
+from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
+from zcluster import current_job
+from zcluster.jobs import Abort
+from zcluster.jobs.workflow import restarting
+
+
+def book(run, *names):
+    for name in names:
+        run.undo(name, note, f"cancel {name}")
+        run.step(name, note, name)
+
+
+def trip(failures):
+    def flow():
+        book(current_job(), "car", "hotel")
+        return current_job().step("flight", fail_first, failures, "flight")
+
+    return flow
+
+
+def test_nothing_is_undone_between_attempts_or_after_a_success():
+    assert (Flow(trip(2), retries=2).end(), effects) == ("flight", ["car", "hotel", "flight", "flight", "flight"])
+
+
+def test_compensations_run_newest_first_before_the_job_fails():
+    life = Flow(trip(9), retries=1)
+    life.run()
+    assert (life.run().state, life.info().undoing) == ("waiting", "failed")
+    assert life.end() == "failed: ConnectionError: flight"
+    assert effects == ["car", "hotel", "flight", "flight", "cancel hotel", "cancel car"]
+    assert life.steps()[-2:] == [("hotel", "undo", "done"), ("car", "undo", "done")]
+    assert (life.info().attempt, "fail_first" in life.info().traceback) == (2, True)
+
+
+def test_a_retry_after_compensations_trusts_no_step():
+    life = Flow(trip(1))
+    life.end()
+    life.retry()
+    assert (life.end(), effects[5:]) == ("flight", ["car", "hotel", "flight"])
+
+
+def waiting_trip():
+    def flow():
+        book(current_job(), "car")
+        current_job().receive("approval")
+
+    life = Flow(flow)
+    life.run()
+    return life
+
+
+def test_a_waiting_job_is_compensated_once_when_it_is_cancelled():
+    life = waiting_trip()
+    assert (life.cancel(), life.cancel(), life.info().undoing) == (True, True, "cancelled")
+    assert (life.end(), life.cancel(), effects) == ("cancelled: ", True, ["car", "cancel car"])
+
+
+def test_a_cancellation_without_undo_keeps_the_steps_and_compensations():
+    life = waiting_trip()
+    assert (life.cancel(undo=False), life.result()) == (True, "cancelled: ")
+    life.retry()
+    life.run()
+    life.cancel()
+    assert (life.end(), effects) == ("cancelled: ", ["car", "cancel car"])
+
+
+def give_up():
+    raise Abort("too late")
+
+
+def test_a_failing_compensation_is_shown_and_retried_before_the_older_ones():
+    def flow():
+        run = current_job()
+        run.undo("oldest", note, "oldest")
+        run.undo("hopeless", give_up)
+        run.undo("refund", fail_first, 2, "refund")
+        run.undo("newest", lambda: note("newest"))
+        raise KeyError("order")
+
+    life = Flow(flow)
+    life.run()
+    assert life.run().due > life.now()
+    assert [state for _, _, state in life.steps()] == ["done", "failed", "registered", "registered"]
+    assert "'refund' has raised ConnectionError" in life.info().attempts[-1].error
+    assert (life.end(), effects) == ("failed: KeyError: 'order'", ["newest", "refund", "refund", "refund", "oldest"])
+    assert [state for _, _, state in life.steps()] == ["done", "done", "failed", "done"]
+
+
+def test_each_try_of_a_step_may_register_its_own_compensation():
+    def reserve():
+        current_job().undo("release", note, f"release {len(effects)}")
+        current_job().undo("tell", note, "tell")
+        return fail_first(9, "reserve")
+
+    def flow():
+        current_job().options(retries=1, backoff=1).step("reserve", reserve)
+
+    Flow(flow).end()
+    assert effects == ["reserve", "reserve", "release 1", "tell", "release 0"]
+
+
+def refund_later():
+    run = current_job()
+    run.sleep("cool off", DAY)
+    run.step("refund", fail_first, 1, "refund")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_compensation_may_be_async_or_have_steps_and_waits(is_async):
+    def flow():
+        current_job().undo("async", work, "async")
+        current_job().undo("later", refund_later)
+        raise KeyError
+
+    async def flow_async():
+        flow()
+
+    assert (Flow(flow_async if is_async else flow).end(), effects) == (
+        "failed: KeyError",
+        ["refund", "refund", "async"],
+    )
+
+
+@pytest.mark.parametrize(("arguments", "error"), [((threading.Lock(),), "cannot be pickled"), ((), "cannot be called")])
+def test_a_compensation_that_could_never_run_fails_the_job_at_once(arguments, error):
+    def flow():
+        book(current_job(), "car")
+        current_job().undo("bad", note, *arguments)
+
+    assert error in Flow(flow, retries=3).end()
+    assert effects == ["car", "cancel car"]
+
+
+def test_a_restart_has_new_arguments_and_an_empty_history():
+    def flow(day: date, padding: str = "") -> int:
+        run = current_job()
+        book(run, "bill")
+        run.sleep("a day", DAY)
+        if day.day < 3:
+            run.restart(date(2027, 1, day.day + 1), padding="x" * 2000 * (day.day % 2))
+        return day.day
+
+    life = Flow(flow, date(2027, 1, 1))
+    assert (life.end(), effects, round(life.seconds / DAY)) == (3, ["bill"] * 3, 3)
+    assert (life.info().restarts, life.info().attempt, life.info().steps) == (2, 1, ["bill", "a day"])
+
+
+def test_a_restart_keeps_unreceived_messages_in_order():
+    def flow(items):
+        items = [*items, current_job().receive("item")]
+        return items if len(items) == 5 else current_job().restart(items)
+
+    life = Flow(flow, [])
+    for number in range(3):
+        life.send("item", number)
+    life.run()
+    life.send("item", 3)
+    while life.run().wait is None:
+        pass
+    assert not life.is_signalled(), "an old signal would wake it again and again"
+    life.send("item", 4)
+    assert life.end() == [0, 1, 2, 3, 4]
+
+
+def test_the_child_of_an_earlier_generation_does_not_wake_the_job():
+    def flow(is_first):
+        child = current_job().enqueue("child", echo, is_first)
+        return current_job().restart(False) if is_first else child.result()
+
+    life = Flow(flow, True)
+    life.run()
+    life.run()
+    life.finish_children(limit=1)
+    assert not life.is_signalled()
+    life.finish_children()
+    assert life.end() is False
+
+
+def test_a_long_history_warns_once_and_names_restart(monkeypatch, caplog):
+    def flow():
+        for number in range(8):
+            current_job().sleep(f"pause {number}", 1)
+
+    monkeypatch.setattr(restarting, "LONG_HISTORY", 5)
+    Flow(flow).end()
+    assert caplog.text.count("run.restart") == 1
