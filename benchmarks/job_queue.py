@@ -26,6 +26,14 @@ def probe(path: str, hold: bool = False) -> None:
     job_probe.probe(path, hold)
 
 
+@zcluster.job
+def countdown(left: int) -> None:
+    run = zcluster.current_job()
+    run.step("count", int, left)
+    if left > 1:
+        run.restart(left - 1)
+
+
 class OwnQueue:
     """A cluster with two free workers, and a job runner that the supervisor keeps if `deployed`.
 

@@ -27,6 +27,7 @@ HUEY, CELERY, ARQ = "huey", "Celery", "arq"
 BACKLOGS = {OWN: 15_000, ONE_NODE: 20_000, HUEY: 4_000, CELERY: 1_200}
 """Enough jobs for about two seconds."""
 CROWD, OVERLAPPING, PURGED = 200_000, 3_000, 20_000
+ITERATIONS = 100
 CALLERS, THREADS = 64, 4
 PATIENCE_S = 7
 """Celery may take five seconds to notice a dead process."""
@@ -43,6 +44,8 @@ PROCESS_KILLED = f"a job runs again after its process is killed, s (waiting {PAT
 ALL_KILLED = f"a job runs again after everything is killed, from the start command, s (waiting {PATIENCE_S} at most)"
 PURGE = f"a purge of {PURGED:,} jobs, s"
 PURGE_RATIO = "p99 of another client's puts during that purge, as a multiple of before"
+ITERATION = "an iteration of a workflow that makes a step and restarts, ms"
+TENFOLD = "the time of ten times as many iterations, as a multiple"
 
 
 @contextmanager
@@ -169,6 +172,21 @@ def purge(system: str, scale: float) -> Figures:
             return {PURGE: time.monotonic() - began, PURGE_RATIO: during / before}
 
 
+def restarts(system: str, scale: float) -> Figures:
+    count = max(2, int(ITERATIONS * scale))
+    with fresh(system, deployed=True) as (queue, _):
+        queue.start_workers()
+
+        def seconds(iterations: int) -> float:
+            began = time.monotonic()
+            queue.client.jobs.enqueue(job_queue.countdown, iterations).result()
+            return time.monotonic() - began
+
+        seconds(count)  # a warm-up
+        short_s, long_s = seconds(count), seconds(10 * count)
+    return {ITERATION: 1000 * long_s / (10 * count), TENFOLD: long_s / short_s}
+
+
 def _p99_of_puts(queue: OwnQueue, goes_on: Callable[[], bool]) -> float:
     """Put keys one after the other, and return the 99th percentile of their times."""
     times = []
@@ -199,6 +217,7 @@ EXPERIMENTS = {
         targets=limits({PROCESS_KILLED: 0.2, ALL_KILLED: 3}),
     ),
     "purge": Experiment(purge, (OWN,), rounds=1, targets=limits({PURGE_RATIO: 2})),
+    "restarts": Experiment(restarts, (OWN,), rounds=1, targets=limits({TENFOLD: 12})),
 }
 
 if __name__ == "__main__":

@@ -1,0 +1,88 @@
+"""Workflows with compensations, restarts and explicit waits. Each notes its effects in the store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+
+import zcluster
+from zcluster import current_job
+
+
+def note(tag: str, effect: str) -> int:
+    kv = current_job().client.kv
+    kv.append(f"effects/{tag}", f"{effect},".encode())
+    return kv.get(f"effects/{tag}").decode().split(",").count(effect)
+
+
+def die_once(tag: str) -> None:
+    if note(tag, "dying") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def refuse(tag: str) -> None:
+    note(tag, "refused")
+    raise ConnectionError("the bank is closed")
+
+
+def hang(tag: str) -> None:
+    note(tag, "hanging")
+    time.sleep(3600)
+
+
+@zcluster.job(rerun=False)
+def trip(tag: str, ending: str) -> None:
+    run = current_job()
+    run.undo("car", note, tag, "car undone")
+    run.step("car", note, tag, "car")
+    run.undo("hotel", {"crash": die_once, "stuck": refuse}.get(ending, len), tag)
+    if ending == "wait":
+        run.receive("never")
+    elif ending == "hang":
+        run.step("hang", hang, tag)
+    elif ending == "kill":
+        os.kill(os.getpid(), signal.SIGKILL)
+    raise KeyError("flight")
+
+
+@zcluster.job
+def follower(tag: str) -> None:
+    note(tag, "follower")
+
+
+@zcluster.job
+def agency(tag: str) -> None:
+    try:
+        current_job().enqueue("trip", trip, tag, "crash").result()
+    except zcluster.JobFailed:
+        current_job().step("apologize", note, tag, "apologized")
+
+
+@zcluster.job(keep=0)
+def double(number: int) -> int:
+    return 2 * number
+
+
+@zcluster.job
+async def collector(total: int) -> int:
+    run = current_job()
+    item, stop = asyncio.create_task(run.aio.receive("item")), asyncio.create_task(run.aio.receive("stop"))
+    await asyncio.wait([item, stop], return_when=asyncio.FIRST_COMPLETED)
+    if stop.done():
+        return total
+    run.restart(total + await run.aio.result(run.enqueue("double", double, item.result())))
+
+
+@zcluster.job
+def bloated(is_first: bool) -> int:
+    run = current_job()
+    if is_first:
+        run.step("first", int)
+        for page in range(120):  # as many keys as a long workflow has, in few writes
+            with run.client.kv.pipeline() as keys:
+                for number in range(100):
+                    keys.put(f"{run._journal.data.steps}row {page} {number}", b"")
+        run.restart(False)
+    return run.step("row 0 0", int, "7")

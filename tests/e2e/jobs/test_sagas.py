@@ -1,0 +1,70 @@
+"""Compensations and restarts with a real job runner: cancellations, deaths, keys, parents and retention."""
+
+from __future__ import annotations
+
+import pytest
+
+import zcluster
+from tests.e2e.cli.commands import z_json
+from tests.e2e.jobs import sagas
+from tests.polling import until
+
+WAIT_S = 60
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def client():
+    with zcluster.LocalCluster(nodes=1, workers=2) as cluster, cluster.connect() as client, client.jobs.run(sagas):
+        yield client
+
+
+def effects(client, tag):
+    return (client.kv.get(f"effects/{tag}") or b"").decode().split(",")[:-1]
+
+
+def test_a_job_that_loses_its_process_for_good_is_compensated_before_the_next_of_its_key(client):
+    jobs = client.jobs.options(key="killed")
+    trip, follower = jobs.enqueue(sagas.trip, "killed", "kill"), jobs.enqueue(sagas.follower, "killed")
+    follower.result(WAIT_S)
+    assert effects(client, "killed") == ["car", "car undone", "follower"]
+    assert (trip.info().state, trip.info().error_type) == ("failed", "zcluster.errors.WorkerDied")
+
+
+def test_a_compensation_survives_a_crash_and_the_parent_waits_for_it(client):
+    client.jobs.enqueue(sagas.agency, "crash").result(WAIT_S)
+    assert effects(client, "crash") == ["car", "dying", "dying", "car undone", "apologized"]
+
+
+def test_waiting_and_running_jobs_are_compensated_when_they_are_cancelled(client):
+    waiting, running = client.jobs.enqueue_many(sagas.trip, [("waiting", "wait"), ("running", "hang")])
+    until(lambda: "never" in waiting.info().waiting_for and "hanging" in effects(client, "running"), WAIT_S)
+    assert client.jobs.cancel_all(function=sagas.trip, running=True) == 2
+    assert [job.wait(WAIT_S).state for job in (waiting, running)] == ["cancelled"] * 2
+    assert effects(client, "waiting") == ["car", "car undone"]
+    assert effects(client, "running") == ["car", "hanging", "car undone"]
+
+
+def test_a_failing_compensation_is_shown_until_a_user_gives_it_up(client):
+    job = client.jobs.enqueue(sagas.trip, "stuck", "stuck")
+    until(lambda: "'hotel' has raised ConnectionError: the bank is closed" in job.info().waiting_for, WAIT_S)
+    shown = z_json("-c", client.spec.directory, "jobs", "show", job.id)
+    assert (shown["undoing"], shown["last_error"]) == ("failed", "KeyError: 'flight'")
+    z_json("-c", client.spec.directory, "jobs", "cancel", job.id, "--running", "--no-undo")
+    assert (job.wait(WAIT_S).state, "car undone" in effects(client, "stuck")) == ("cancelled", False)
+
+
+def test_a_restarting_job_keeps_its_unique_text_and_messages_but_not_its_children(client):
+    jobs = client.jobs.options(unique="collector")
+    job = jobs.enqueue(sagas.collector, 0)
+    assert all(job.send("item", number) for number in range(10))
+    until(lambda: job.info().restarts == 10 and not client.jobs.list(function=sagas.double), WAIT_S)
+    assert jobs.enqueue(sagas.collector, 0).id == job.id
+    job.send("stop")
+    assert job.result(WAIT_S) == 90
+
+
+def test_a_restart_deletes_a_history_that_no_transaction_could(client):
+    job = client.jobs.enqueue(sagas.bloated, True)
+    assert (job.result(WAIT_S), job.info().steps) == (7, ["row 0 0"])
