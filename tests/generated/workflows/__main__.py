@@ -15,16 +15,20 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=200, help="the number of workflows")
     parser.add_argument("--points", type=int, default=3, help="the most points of each at which a run dies")
     parser.add_argument("--show", action="store_true", help="print each tree, and the log")
+    parser.add_argument("--shrink", action="store_true", help="print a smaller tree for each that goes wrong")
     options = parser.parse_args()
     if not options.show:
         logging.disable()
     wrong = 0
     for number, seed in enumerate(range(options.first, options.first + options.count), 1):
+        tree = trees.generate(seed, check.is_explicit(seed))
         if options.show:
-            print(trees.generate(seed).outline())
-        if fault := next(check.faults(seed, options.points), ""):
+            print(tree.outline())
+        if fault := next(check.faults(tree, seed, options.points), ""):
             wrong += 1
             print(f"seed {seed}: {fault}", flush=True)
+            if options.shrink:
+                print(*check.shrink(tree, seed, options.points), sep="\n", flush=True)
         if number % 100 == 0 or number == options.count:
             print(f"{wrong} of {number} workflows went wrong", flush=True)
     return int(wrong > 0)

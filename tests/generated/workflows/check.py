@@ -1,101 +1,199 @@
-"""Putting one generated workflow through suspensions, deaths and deploys."""
+"""Putting one generated workflow through suspensions, deaths, cancellations and deploys."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import zcluster
-from tests.generated.workflows import oracle, timeouts, trees
+from tests.generated.workflows import oracle, plain, promises, timeouts, trees
 from tests.generated.workflows.program import Program
-from tests.generated.workflows.simulation import RUNS_MAX, Life
 from tests.generated.workflows.trees import Node
+from tests.generated.workflows.world import Trouble, World
+from zcluster.jobs.model.records import JobRecord
+from zcluster.jobs.values import decode_plain
 
-LATENESS_MAX_S = 30
-
-
-def live(tree: Node, seed: int, deaths: frozenset[int] = frozenset(), deploy: str = "", is_early: bool = False) -> Life:
-    """Run a workflow to its end.
-
-    Args:
-        deploy: the kind of version that replaces the first one at a death.
-        is_early: the workflow counts as having begun on release 0.5.0.
-    """
-    life = Life(deaths)
-    chance = random.Random(seed)
-    version = "first"
-
-    @zcluster.job(name="generated:workflow")
-    async def workflow() -> Any:
-        return await Program(zcluster.current_job(), life.note, version).main(tree)
-
-    life.enqueue(workflow)
-    if is_early:
-        life.store_early_step()
-    for _ in range(RUNS_MAX):
-        record = life.run_once(workflow)
-        if record.state == "failed" and version.startswith("unfit") and "stored result" in record.error:
-            version, deploy = "first", ""
-            life.retry()
-        elif record.state != "waiting":
-            break
-        elif deploy and oracle.names(life.notes, "died"):
-            version = _next_version(deploy, tree, life)
-        life.finish_children()
-        if record.wait and record.wait.pending and record.wait.signal.startswith("sent/") and chance.random() < 0.6:
-            life.seconds += chance.uniform(0, max(0, record.due - life.now()) / 1e9)
-            life.send(record.wait.step, "a message")
-    return life
+RUNS_MAX = 2000
+IDLE_RUNS_MAX = 3
+WAKING_MAX_S = 11
+"""A job that collects many children may notice one's end 10 seconds late. The extended version adds such a sleep."""
+FOREIGN_ERRORS = ("WrongType", "Suspend", "Restart", "Halt", "InvalidInput", "RuntimeError", "InvalidStateError")
 
 
-def _next_version(deploy: str, tree: Node, life: Life) -> str:
-    if deploy == "extended":
-        return deploy
-    blocking = {node.name for node in tree.walk() if node.kind == "blocking step"}
-    stored = [name for name in oracle.names(life.notes, "returned") if name in blocking]
-    return f"unfit {stored[-1]}" if stored else "first"
+def is_explicit(seed: int) -> bool:
+    return seed % 7 >= 2
 
 
-def _judge(tree: Node, life: Life) -> Iterator[str]:
-    if life.job().record.state != "done":
-        yield f"the job is {life.result()}"
-    yield from oracle.violations(tree, life.notes)
-    yield from timeouts.expired_too_soon(tree, life.notes)
-    for name in oracle.names(life.notes, "began"):
-        if name.endswith(("WrongType", "Suspend", "Halt", "InvalidInput", "RuntimeError", "InvalidStateError")):
+class Driver:
+    """Runs a workflow to its end. A job that fails or is cancelled is retried once, and again after a bad deploy."""
+
+    def __init__(self, tree: Node, seed: int, trouble: Trouble) -> None:
+        self.world = World(tree, seed, trouble)
+        self._tree = tree
+        self._chance = random.Random(seed)
+        self._trouble = trouble
+        self._deploy = trouble.deploy
+        self._version = "first"
+        self._may_retry = True
+        self._idle_runs = 0
+
+    def _make_job(self) -> Callable[..., Any]:
+        @zcluster.job(name="generated:workflow", retries=self._tree.retries)
+        async def workflow(restarts: int) -> Any:
+            run, world = zcluster.current_job(), self.world
+            return await Program(run, world.note, self._version, 1, restarts, world.count_failures).main(self._tree)
+
+        return workflow
+
+    def live(self) -> World:
+        world, workflow = self.world, self._make_job()
+        world.enqueue(workflow, 0)
+        if self._trouble.is_early:
+            world.store_early_step()
+        for _ in range(RUNS_MAX):
+            old, known, is_signalled = world.job().record, len(world.notes), world.is_signalled()
+            try:
+                self._note_change(old, world.run_once(workflow))
+                self._check_progress(known, is_signalled)
+                self._wait()
+            except AssertionError as error:
+                world.complaints.append(str(error))
+            if world.complaints or (world.job().record.state != "waiting" and not self._maybe_retry()):
+                break
+        else:
+            world.complaints.append(f"the job has not ended after {RUNS_MAX} runs")
+        return world
+
+    def _note_change(self, old: JobRecord, new: JobRecord) -> None:
+        world = self.world
+        if decode_plain(new.arguments) != decode_plain(old.arguments):
+            self._begin_history("restart")
+        elif new.failures > old.failures and self._version.startswith("unfit") and "stored result" in new.error:
+            world.announce("halted")
+        elif new.failures > old.failures and new.state == "waiting" and new.undoing is None:
+            world.announce("attempt", "failed")
+        elif self._deploy and oracle.names(world.notes, "died"):
+            self._version = self._next_version()
+
+    def _begin_history(self, reason: str) -> None:
+        self.world.announce("history", reason)
+        if self._version.startswith("unfit"):
+            self._version = "first"
+
+    def _next_version(self) -> str:
+        if self._deploy == "extended":
+            return self._deploy
+        blocking = {node.name for node in self._tree.walk() if node.kind == "blocking step"}
+        history = oracle.without_cancelled_work(oracle.split(self.world.notes, "history")[-1])
+        stored = [name for name in oracle.names(history, "returned") if name in blocking]
+        return f"unfit {stored[-1]}" if stored else "first"
+
+    def _check_progress(self, known: int, is_signalled: bool) -> None:
+        """Complain if signals wake the job again and again, and its runs do nothing new."""
+        notes = self.world.notes
+        earlier = {note[:2] for note in oracle.split(notes[:known], "history", "attempt")[-1]}
+        is_idle = is_signalled and all(note[:2] in earlier and note.kind != "died" for note in notes[known:])
+        self._idle_runs = self._idle_runs + 1 if is_idle else 0
+        if self._idle_runs > IDLE_RUNS_MAX:
+            self.world.complaints.append("the job is woken in a busy loop")
+
+    def _wait(self) -> None:
+        world, record = self.world, self.world.job().record
+        wait = record.wait if record.state == "waiting" else None
+        is_own_name = wait and wait.pending and wait.signal.startswith("sent/") and wait.step not in trees.MAILBOXES
+        if is_own_name and self._chance.random() < 0.6:
+            world.send_at(self._chance.uniform(0, max(0, record.due - world.now()) / 1e9), wait.step)
+        for seconds in world.wait():
+            for source in promises.awaited_sources(self._tree, world.notes) if seconds > WAKING_MAX_S else ():
+                if world.has_arrived(source):
+                    world.complaints.append(f"the job sleeps on, although {source!r} has something for it")
+                    return
+
+    def _maybe_retry(self) -> bool:
+        world, state = self.world, self.world.job().record.state
+        is_halted = bool(oracle.names(oracle.split(world.notes, "job")[-1], "halted"))
+        world.announce("job", state)
+        if state == "done" or not (is_halted or self._may_retry):
+            return False
+        if is_halted:
+            self._version, self._deploy = "first", ""
+        else:
+            self._may_retry = False
+        world.seconds += 1
+        world.retry()
+        if oracle.names(oracle.split(world.notes, "history")[-1], "undoing"):
+            self._begin_history("retry")
+        elif not is_halted or state == "cancelled":
+            world.announce("attempt", "retry")
+        return True
+
+
+def _first_attempts(world: World) -> Iterator[list[oracle.Note]]:
+    """Yield the notes of the attempts whose timeouts know nothing of an earlier one."""
+    for history in oracle.split(oracle.without_cancelled_work(world.notes), "history"):
+        yield [note for note in oracle.split(history, "attempt")[0] if note.kind != "sent"]
+
+
+def _judge(tree: Node, world: World) -> Iterator[str]:
+    yield from world.complaints
+    state, outcomes = world.job().record.state, oracle.names(world.notes, "outcome")
+    if state == "done" and repr(world.result()) not in outcomes[-2:]:
+        yield f"the result is {world.result()}, but the function has returned {outcomes[-1]}"
+    yield from oracle.violations(tree, world.notes)
+    yield from promises.broken(tree, world.notes, world.unreceived())
+    for notes in _first_attempts(world):
+        yield from timeouts.expired_too_soon(tree, notes)
+    for name in oracle.names(oracle.without_cancelled_work(world.notes), "began"):
+        if name.endswith(FOREIGN_ERRORS):
             yield f"a handler has acted on an exception that the plain function does not raise: {name}"
 
 
-def _compare_with_plain(tree: Node, life: Life) -> Iterator[str]:
-    plain = Life()
-    with plain.process() as loop:
-        result = loop.run_until_complete(Program(oracle.PlainRun(), plain.note).main(tree))
-    if life.result() != result:
-        yield f"the result is {life.result()}, but the plain function returns {result}"
-    if different := set(oracle.names(life.notes, "ended")) ^ set(oracle.names(plain.notes, "ended")):
-        yield f"the effects differ from the plain function's in {sorted(different)}"
-    if abs(life.seconds - plain.seconds) > LATENESS_MAX_S:
-        yield f"it took {life.seconds:.0f} s, but the plain function takes {plain.seconds:.0f} s"
-
-
-def faults(seed: int, points_max: int = 3) -> Iterator[str]:
-    """Yield what goes wrong with a workflow: undisturbed, and with a death or a deploy at some of its points."""
-    tree = trees.generate(seed)
-    calm = live(tree, seed)
-    yield from _judge(tree, calm)
-    yield from timeouts.met_too_late(tree, calm.notes)
-    if not tree.has(*trees.BLOCKING_WAITS):
-        yield from _compare_with_plain(tree, calm)
+def troubles(seed: int, points: int, points_max: int) -> Iterator[Trouble]:
+    """Yield a death, a deploy or a cancellation for some of a life's points. With all points, yield both for each."""
     chance = random.Random(seed)
-    points = chance.sample(range(1, calm.points + 1), min(points_max, calm.points))
-    for number, point in enumerate(points):
-        deploy = ("", "extended", "unfit")[(seed + number) % 3]
-        deaths = frozenset({point, point + chance.randint(1, 30)})
-        for fault in _judge(tree, live(tree, seed, deaths, deploy)):
-            yield f"with deaths at {sorted(deaths)} and the deploy {deploy!r}, {fault}"
-    if tree.has(*trees.TIMEOUTS):
-        deaths = frozenset(points[: seed % 3])
-        early = live(tree, seed, deaths, is_early=True)
-        for fault in (*_judge(tree, early), *timeouts.counted_across_runs(tree, early.notes)):
-            yield f"begun on release 0.5.0 and with deaths at {sorted(deaths)}, {fault}"
+    for number, point in enumerate(chance.sample(range(1, points + 1), min(points_max, points))):
+        later = point + chance.randint(1, 30)
+        is_cancelled = is_explicit(seed) and number % 3 == 2
+        if is_cancelled or (is_explicit(seed) and points_max >= points):
+            deaths = frozenset(chance.choice(((), (later,), (chance.randint(1, point),))))
+            yield Trouble(deaths, cancel_at=point, manner=chance.choice(("goes on", "is stopped", "waits")))
+        if not is_cancelled or points_max >= points:
+            deploy = ("", "extended", "unfit")[(seed + number) % 3]
+            yield Trouble(frozenset({point, later}), deploy, is_hasty=chance.random() < 0.5)
+
+
+def faults(tree: Node, seed: int, points_max: int = 3) -> Iterator[str]:
+    """Yield what goes wrong with a workflow: undisturbed, and with trouble at some of its points."""
+    calm = Driver(tree, seed, Trouble()).live()
+    yield from _judge(tree, calm)
+    for notes in _first_attempts(calm):
+        yield from timeouts.met_too_late(tree, notes)
+    if not tree.has(*trees.BLOCKING_WAITS):
+        yield from plain.differences(tree, seed, calm.notes)
+    chosen = list(troubles(seed, calm.points, points_max))
+    for trouble in chosen:
+        for fault in _judge(tree, Driver(tree, seed, trouble).live()):
+            yield f"with {trouble}, {fault}"
+    if tree.has(*trees.TIMEOUTS) and not is_explicit(seed):
+        trouble = Trouble(frozenset(min(one.deaths) for one in chosen[: seed % 3]), is_early=True)
+        early = Driver(tree, seed, trouble).live()
+        for fault in (*_judge(tree, early), *timeouts.counted_across_runs(tree, next(_first_attempts(early)))):
+            yield f"with {trouble}, {fault}"
+
+
+def _smaller(tree: Node) -> Iterator[Node]:
+    for index, part in enumerate(tree.parts):
+        if len(tree.parts) > (1 if tree.kind == "sequence" else 2):
+            yield replace(tree, parts=tree.parts[:index] + tree.parts[index + 1 :])
+        simplest = [] if part.kind == "step" else [replace(part, kind="step", parts=[])]
+        for other in (*simplest, *part.parts, *_smaller(part)):
+            yield replace(tree, parts=[*tree.parts[:index], other, *tree.parts[index + 1 :]])
+
+
+def shrink(tree: Node, seed: int, points_max: int) -> tuple[str, str]:
+    """Return the outline of a smaller tree that still goes wrong, and its fault."""
+    while smaller := next((one for one in _smaller(tree) if any(faults(one, seed, points_max))), None):
+        tree = smaller
+    return tree.outline(), next(faults(tree, seed, points_max))

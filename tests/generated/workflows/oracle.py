@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import NamedTuple
 
 from tests.generated.workflows.trees import Node
 
@@ -18,6 +18,11 @@ class Note(NamedTuple):
         kind: "run" and "died" for a run; "called", "began", "ended" and "returned" for a step; "timed" and "expired"
             for a sleep or a timeout, and "met" for a timeout that has not expired;
             "unwinding" for each node that a wait leaves, and then "suspended" for the wait.
+            "outcome" when the function returns, raises or restarts; "job" with the state in which the job has ended;
+            "cancelled" for a cancellation; "attempt" and "history" when a further one of these begins.
+            "tried", "failed" and "exhausted" for a step that may be retried.
+            "sent" and "received" for a message, and "collected" for a child; "listening" and "deaf" around their waits.
+            "registering", "registered", "undoing" and "undone" for a compensation.
     """
 
     kind: str
@@ -25,23 +30,55 @@ class Note(NamedTuple):
     at: float
 
 
-class PlainRun:
-    """Stands for a `Run`, and turns the workflow into a plain function."""
-
-    def step(self, name: str, function: Callable[..., Any], *args: Any) -> Any:
-        return function(*args)
-
-    def sleep(self, name: str, seconds: float) -> Any:
-        return asyncio.sleep(seconds)
-
-
 def names(notes: list[Note], kind: str) -> list[str]:
     return [note.name for note in notes if note.kind == kind]
 
 
+def split(notes: list[Note], *kinds: str) -> list[list[Note]]:
+    """Divide the notes before each one of these kinds."""
+    parts: list[list[Note]] = [[]]
+    for note in notes:
+        if note.kind in kinds and parts[-1]:
+            parts.append([])
+        parts[-1].append(note)
+    return parts
+
+
+def before(notes: list[Note], *kinds: str) -> list[Note]:
+    return list(takewhile(lambda note: note.kind not in kinds, notes))
+
+
+def without_cancelled_work(notes: list[Note]) -> list[Note]:
+    """Let each cancellation look like a death. A cancelled run may go on, but stores nothing."""
+    kept = []
+    for run in split(notes, "run", "attempt", "history"):
+        kept += before(run, "cancelled")
+        kept += [Note("died", "cancelled", note.at) for note in run if note.kind == "cancelled"]
+    return kept
+
+
 def violations(tree: Node, notes: list[Note], scale: float = 1.0) -> list[str]:
     """Return the reasons why no uninterrupted run could have left these notes."""
-    return [*_repeated_steps(notes), *_abandoned_paths(notes), *_early_ends(tree, notes, scale)]
+    found = []
+    for history in split(without_cancelled_work(notes), "history"):
+        found += [*_untrusted_results(history), *_early_ends(tree, history, scale)]
+        for attempt in split(history, "attempt"):
+            found += [*_repeated_steps(attempt), *_abandoned_paths(attempt)]
+    return found
+
+
+def _untrusted_results(notes: list[Note]) -> Iterator[str]:
+    """In all attempts with one history, a step returns only after it has run, and then never runs again."""
+    ended, returned = set(), set()
+    for note in notes:
+        if note.kind == "ended":
+            ended.add(note.name)
+        elif note.kind == "returned":
+            returned.add(note.name)
+            if note.name not in ended:
+                yield f"the step {note.name!r} returned without having run"
+        elif note.kind in ("began", "tried") and note.name in returned:
+            yield f"the step {note.name!r} ran again after it had returned"
 
 
 def _repeated_steps(notes: list[Note]) -> Iterator[str]:
@@ -64,11 +101,12 @@ def _repeated_steps(notes: list[Note]) -> Iterator[str]:
 
 def _abandoned_paths(notes: list[Note]) -> Iterator[str]:
     """The last run goes through the whole function, so it must account for each effect of the earlier ones."""
-    start = max(index for index, note in enumerate(notes) if note.kind == "run")
-    for name in sorted(set(names(notes, "began")) - set(names(notes[start:], "called"))):
+    last = split(notes, "run")[-1]
+    complete = [run for run in split(notes, "run") if names(run, "outcome") and not names(run, "died")]
+    if not complete or "cancelled" in names(last, "died"):
+        return
+    for name in sorted({*names(notes, "began"), *names(notes, "tried")} - set(names(complete[-1], "called"))):
         yield f"the step {name!r} ran, but is not on the path of the last run"
-    for name in sorted(set(names(notes, "returned")) - set(names(notes, "ended"))):
-        yield f"the step {name!r} returned without having run"
 
 
 def _early_ends(tree: Node, notes: list[Note], scale: float) -> Iterator[str]:

@@ -7,7 +7,8 @@ otherwise therefore causes an effect that no single run could have had beside th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -27,6 +28,29 @@ def echo(name: str) -> str:
     return name
 
 
+def compensate(name: str, variant: int) -> Any:
+    """Run a compensation. By its variant, it is plain or async, raises at first, or has a wait and a step."""
+    run = zcluster.current_job()
+    world = run.client.kv.store
+
+    def undo() -> None:
+        world.note("undoing", name)
+        if variant % 5 == 0 and not world.count_failures(f"undo {name}"):
+            world.note("failed", f"undo {name}")
+            raise Declined(name)
+        world.note("undone", name)
+
+    async def undo_later() -> None:
+        await run.aio.sleep(f"before undo {name}", 100)
+        run.step(f"undo {name}", undo)
+
+    async def undo_async() -> None:
+        await asyncio.sleep(100)
+        undo()
+
+    return (undo, undo, undo_async, undo_later)[variant % 4]()
+
+
 def renamed(node: Node, suffix: str) -> Node:
     return replace(node, name=node.name + suffix, parts=[renamed(part, suffix) for part in node.parts])
 
@@ -39,15 +63,27 @@ class Program:
         note: takes the kind and the name of a `Note`, for the oracle.
         version: the deployed code: "first", "extended" with further calls, or "unfit STEP" with another result type.
         scale: multiplies all times.
+        restarts: the job's argument, which each restart increases.
+        count_failures: returns how often the function of a step has raised an exception.
     """
 
     run: Any
     note: Callable[[str, str], None]
     version: str = "first"
     scale: float = 1.0
+    restarts: int = 0
+    count_failures: Callable[[str], int] = lambda name: 0
+
+    def __post_init__(self) -> None:
+        self.always_note = self.note
 
     async def main(self, tree: Node) -> Any:
-        result = await self.do(tree)
+        try:
+            result = await self.do(tree)
+        except Exception as error:
+            self.note("outcome", type(error).__name__)
+            raise
+        self.note("outcome", repr(result))
         self.note = lambda kind, name: None  # the branches that nobody has awaited are cancelled now
         return result
 
@@ -141,6 +177,108 @@ class Program:
 
     async def do_child(self, node: Node) -> str:
         return self.decide(node, self.run.enqueue(node.name, echo, node.name).result())
+
+    # -- the explicit calls -------------------------------------------------------------------------------------------
+    async def do_aio_sleep(self, node: Node) -> None:
+        self.note("timed", node.name)
+        await self.run.aio.sleep(node.name, self.seconds(node))
+        self.note("expired", node.name)
+
+    @contextmanager
+    def listening(self, source: str) -> Iterator[None]:
+        self.note("listening", source)
+        try:
+            yield
+        except (Exception, asyncio.CancelledError):
+            self.note("deaf", source)
+            raise
+        self.note("deaf", source)
+
+    def received(self, node: Node, message: str | None) -> str:
+        if message is None:
+            self.note("expired", node.name)
+        else:
+            self.always_note("received", f"{message} by {node.name}")
+        return self.decide(node, message)
+
+    async def do_aio_receive(self, node: Node) -> str:
+        self.note("timed", node.name)
+        with self.listening(node.mailbox):
+            message = await self.run.aio.receive(node.mailbox, self.seconds(node) if node.variant % 3 else None)
+        return self.received(node, message)
+
+    async def do_kept_receive(self, node: Node) -> str:
+        self.note("timed", node.name)
+        return self.received(node, self.run.receive(node.mailbox, self.seconds(node), keep=True))
+
+    async def do_aio_result(self, node: Node) -> str:
+        self.note("timed", node.name)
+        child = self.run.enqueue(node.name, echo, node.name)
+        if node.variant % 4 == 0:
+            await self.do_step(Node("step", f"beside {node.name}", node.seconds * (0.4, 1.3)[node.variant // 4 % 2]))
+        try:
+            with self.listening(node.name):
+                timeout = (None, self.seconds(node) * 0.7, self.seconds(node) * 1.4)[node.variant % 3]
+                result = await self.run.aio.result(child, timeout)
+        except zcluster.Timeout:
+            return self.decide(node, "not to wait")
+        except zcluster.JobFailed as error:
+            self.note("collected", node.name)
+            raise Declined(node.name) from error
+        self.note("expired", node.name)
+        self.note("collected", node.name)
+        return self.decide(node, result)
+
+    do_failing_child = do_aio_result
+
+    def end_try(self, node: Node) -> str:
+        if self.count_failures(node.name) < node.failures:
+            self.always_note("failed", node.name)
+            raise Declined(node.name)
+        self.note("ended", node.name)
+        return node.name
+
+    def try_blocking(self, node: Node) -> str:
+        self.note("tried", node.name)
+        return self.end_try(node)
+
+    async def try_async(self, node: Node) -> str:
+        self.note("tried", node.name)
+        if node.kind == "undo in a step":
+            self.register(node, f"{node.name} try {self.count_failures(node.name) if node.variant % 2 else 0}")
+        await asyncio.sleep(self.seconds(node) / 2)
+        return self.end_try(node)
+
+    async def do_flaky_step(self, node: Node) -> str:
+        self.note("called", node.name)
+        return self.returned(await self.run.step(node.name, self.try_async, node))
+
+    async def do_retried_step(self, node: Node) -> str:
+        self.note("called", node.name)
+        view = self.run.options(**node.options._asdict())
+        try:
+            if node.kind == "retried blocking step":
+                return self.returned(view.step(node.name, self.try_blocking, node))
+            return self.returned(await view.step(node.name, self.try_async, node))
+        except Declined:
+            self.note("exhausted", node.name)
+            raise
+
+    do_retried_blocking_step = do_undo_in_a_step = do_retried_step
+
+    def register(self, node: Node, effect: str) -> None:
+        self.always_note("registering", effect)
+        self.run.undo(node.name, compensate, effect, node.variant)
+        self.always_note("registered", effect)
+
+    async def do_undo(self, node: Node) -> str:
+        self.register(node, node.name)
+        return await self.do_step(node)
+
+    async def do_restart(self, node: Node) -> None:
+        if self.restarts <= node.variant % 2:
+            self.always_note("outcome", "restart")
+            self.run.restart(self.restarts + 1)
 
     # -- one after another --------------------------------------------------------------------------------------------
     async def do_sequence(self, node: Node) -> list:

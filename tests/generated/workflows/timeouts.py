@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from tests.generated.workflows.oracle import Note
-from tests.generated.workflows.trees import BLOCKING_WAITS, TIMEOUTS, Node
+from tests.generated.workflows.trees import BLOCKING_WAITS, EXPLICIT_BLOCKING_WAITS, TIMEOUTS, Node
 
 EARLINESS_MAX_S = 0.1
 LATENESS_MAX_S = 30
@@ -56,7 +56,7 @@ class Timetable:
         self.sleeps = [
             Period(name, start, start + self._nodes[_node_name(name)].seconds)
             for name, start in self._first["timed"].items()
-            if self.kind_of(name) == "sleep"
+            if self.kind_of(name) in ("sleep", "aio sleep")
         ]
 
     def _read_run(self, notes: list[Note], next_run_at: float) -> None:
@@ -66,13 +66,16 @@ class Timetable:
         for note in notes[: unwinding + 1]:
             self._first[note.kind].setdefault(note.name, note.at)
         if last.kind == "suspended":
-            self.waits.append(Period(last.name, notes[unwinding].at, next_run_at))
-        ends = {note.name: note.at for note in notes if note.kind == "ended"}
+            first = notes[unwinding]  # a mailbox or a back-off is not named after its node
+            name = first.name if self.kind_of(first.name) in EXPLICIT_BLOCKING_WAITS else last.name
+            self.waits.append(Period(name, first.at, next_run_at))
+        starts = {}
         for note in notes:
-            if note.kind == "began" and note.name in ends:
-                self.steps.append(Period(note.name, note.at, ends[note.name]))
-            elif note.kind == "began":
-                self.cut_steps.append(Period(note.name, note.at, last.at))
+            if note.kind in ("began", "tried"):
+                starts[note.name] = note.at
+            elif note.kind in ("ended", "failed") and note.name in starts:
+                self.steps.append(Period(note.name, starts.pop(note.name), note.at))
+        self.cut_steps += [Period(name, start, last.at) for name, start in starts.items()]
 
     def kind_of(self, name: str) -> str:
         node = self._nodes.get(_node_name(name))

@@ -3,11 +3,24 @@
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-BLOCKING_WAITS = ("receive", "child", "blocking sleep", "receive in a step")
+OLDER_BLOCKING_WAITS = ("receive", "child", "blocking sleep", "receive in a step")
+EXPLICIT_BLOCKING_WAITS = ("kept receive", "retried blocking step")
+BLOCKING_WAITS = OLDER_BLOCKING_WAITS + EXPLICIT_BLOCKING_WAITS
+EXPLICIT_LEAVES = (
+    *("aio receive",) * 7,
+    *("aio sleep", "aio result", "retried step", "undo") * 3,
+    *("failing child", "undo in a step", "flaky step", "restart"),
+)
+RECEIVES = ("aio receive", "kept receive")
+RETRIED_STEPS = ("retried step", "retried blocking step", "undo in a step")
+MAILBOXES = ("mailbox a", "mailbox b")
+VARIANTS = 144
 LEAVES = ("step",) * 5 + ("sleep",) * 4 + ("blocking step", "thread step", "failing step", "slow cleanup")
 SEQUENTIAL = ("sequence", "loop", "try", "finally", "catch all")
 CANCEL_SCOPES = ("fail_after", "move_on_after")
@@ -18,14 +31,46 @@ UNFIT_FOR_SCOPES = ("semaphore", "group")
 keeps the loop busy, so the simulated clock would stand still."""
 
 
+class Retries(NamedTuple):
+    """The options of a step."""
+
+    retries: int
+    backoff: float
+    backoff_max: float | None
+
+    def pause(self, failures: int) -> float:
+        return min(self.backoff * 2 ** (failures - 1), self.backoff_max or math.inf)
+
+
 @dataclass
 class Node:
-    """One form. `seconds` is the length of a step, a sleep or a timeout."""
+    """One form. `seconds` is the length of a step, a sleep, a child or a timeout. `variant` chooses its options."""
 
     kind: str
     name: str
     seconds: float
     parts: list[Node] = field(default_factory=list)
+    variant: int = 0
+
+    @property
+    def mailbox(self) -> str:
+        return MAILBOXES[self.variant % 4 == 0]
+
+    @property
+    def retries(self) -> int:
+        """Those of a step, or for the root those of the job."""
+        return self.variant % 3
+
+    @property
+    def failures(self) -> int:
+        """The number of a flaky or retried step's first calls that raise an exception."""
+        return self.variant // 3 % 4
+
+    @property
+    def options(self) -> Retries:
+        has_backoff = self.variant // 12 % 4 > 0 and self.kind != "undo in a step"
+        backoff = self.seconds * 0.37 if has_backoff else 0
+        return Retries(self.retries + 1, backoff, backoff * 1.5 if backoff and self.variant // 48 == 0 else None)
 
     def walk(self) -> Iterator[Node]:
         yield self
@@ -36,19 +81,26 @@ class Node:
         return any(node.kind in kinds for node in self.walk())
 
     def outline(self, indent: str = "") -> str:
-        lines = [f"{indent}{self.kind} {self.name} ({self.seconds} s)"]
+        lines = [f"{indent}{self.kind} {self.name} ({self.seconds} s, variant {self.variant})"]
         return "\n".join(lines + [part.outline(indent + "  ") for part in self.parts])
 
 
-def generate(seed: int) -> Node:
-    """Return a workflow. One in five has no concurrency, and every other one may wait without `await`."""
+def generate(seed: int, is_explicit: bool = False) -> Node:
+    """Return a workflow. One in five has no concurrency, and every other one may wait without `await`.
+
+    Args:
+        is_explicit: it also has the waits of `run.aio`, retries and compensations, and may restart or fail.
+    """
     chance = random.Random(seed)
     numbers = itertools.count()
     forms = SEQUENTIAL if seed % 5 == 0 else SEQUENTIAL + TIMEOUTS + FORKS
-    leaves = LEAVES + BLOCKING_WAITS * 2 if seed % 2 else LEAVES
+    leaves = LEAVES + OLDER_BLOCKING_WAITS * 2 if seed % 2 else LEAVES
+    if is_explicit:
+        leaves += EXPLICIT_LEAVES + (EXPLICIT_BLOCKING_WAITS * 3 if seed % 2 else ())
 
     def node(kind: str) -> Node:
-        return Node(kind, f"n{next(numbers)}", round(chance.uniform(1000, 9000), 3))
+        seconds = round(chance.uniform(1000, 9000), 3)
+        return Node(kind, f"n{next(numbers)}", seconds, variant=chance.randrange(VARIANTS) if is_explicit else 0)
 
     def grow(depth: int, is_branch: bool, forms: tuple[str, ...]) -> Node:
         if depth == 0 or (depth < 3 and chance.random() < 0.3):
@@ -61,4 +113,9 @@ def generate(seed: int) -> Node:
         return form
 
     guarded = Node("try", "all", 0, [grow(3, is_branch=False, forms=forms), node("step")])
-    return Node("sequence", "root", 0, [node("step"), guarded, node("sleep"), node("step")])
+    if not is_explicit:
+        return Node("sequence", "root", 0, [node("step"), guarded, node("sleep"), node("step")])
+    first = node(chance.choice(("step", "undo")))
+    unguarded = grow(2, is_branch=False, forms=forms)
+    last = node(chance.choice(("step", "flaky step", "flaky step", "restart")))
+    return Node("sequence", "root", 0, [first, guarded, unguarded, last], chance.randrange(VARIANTS))

@@ -1,0 +1,162 @@
+"""Check what the manual promises of compensations, messages, retries and restarts, from the notes alone."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.generated.workflows.oracle import ROUNDING_S, Note, before, names, split, without_cancelled_work
+from tests.generated.workflows.trees import BLOCKING_WAITS, MAILBOXES, RETRIED_STEPS, Node
+
+
+def broken(tree: Node, notes: list[Note], unreceived: dict[str, list[str]]) -> Iterator[str]:
+    yield from _messages(notes, unreceived)
+    yield from _endings(tree, notes)
+    for history in split(notes, "history"):
+        yield from _compensations(history)
+    for attempt in split(without_cancelled_work(notes), "history", "attempt"):
+        yield from _receivers(attempt)
+        for name in sorted(set(names(attempt, "tried"))):
+            yield from _tries(_node(tree, name), name, attempt)
+
+
+def _node(tree: Node, name: str) -> Node:
+    return next(node for node in tree.walk() if node.name == name.partition(".")[0])
+
+
+# -- the end of a job -------------------------------------------------------------------------------------------------
+def _endings(tree: Node, notes: list[Note]) -> Iterator[str]:
+    """A job fails when it has used its retries, which a restart restores, and is cancelled only if that is asked."""
+    failures, is_cancelled, is_halted, outcome = 0, False, False, ""
+    for kind, name, _ in notes:
+        if kind == "outcome":
+            outcome = name
+        elif kind == "cancelled":
+            is_cancelled = True
+        elif kind == "halted":
+            is_halted = True
+        elif (kind, name) == ("attempt", "failed"):
+            failures += 1
+        elif (kind, name) == ("history", "restart"):
+            failures = 0
+        elif kind == "job":
+            if (name == "cancelled") != is_cancelled:
+                yield f"the job is {name}, although it was {'' if is_cancelled else 'not '}cancelled"
+            if name == "failed" and not is_halted and (failures != tree.retries or outcome not in RAISED):
+                yield f"the job has failed after {failures} of {tree.retries} retries, and the outcome {outcome!r}"
+            failures, is_cancelled, is_halted = 0, False, False
+
+
+RAISED = ("Declined", "ExceptionGroup", "restart")
+"""The last is from a branch that has outlived the function."""
+
+
+def _compensations(notes: list[Note]) -> Iterator[str]:
+    """If a job fails or is cancelled, each compensation runs once, newest first, as the last thing before its end."""
+    undone = list(dict.fromkeys(names(notes, "undone")))
+    if names(notes, "job")[-1:] not in (["failed"], ["cancelled"]):
+        if names(notes, "undoing"):
+            yield f"{names(notes, 'undoing')} were undone, although the job has neither failed nor been cancelled"
+        return
+    if missed := set(names(notes, "registered")) - set(undone):
+        yield f"the job has ended without its compensations {sorted(missed)}"
+    if unknown := set(undone) - set(names(notes, "registering")):
+        yield f"{sorted(unknown)} were undone, but not registered"
+        return
+    undoing = notes[len(before(notes, "undoing")) :]
+    if any(note.kind in ("called", "registering", "attempt") for note in undoing):
+        yield "the workflow went on after a compensation"
+    first = {(note.kind, note.name): index for index, note in reversed(list(enumerate(notes)))}
+    for index, earlier in enumerate(undone):
+        for later in undone[index + 1 :]:
+            if first.get(("registered", earlier), len(notes)) < first["registering", later]:
+                yield f"{earlier!r} was undone before the newer {later!r}"
+    yield from _repeated_compensations(undoing)
+
+
+def _repeated_compensations(notes: list[Note]) -> Iterator[str]:
+    """One runs again only after it has raised or its process was ended, and the older ones wait for it."""
+    done: set[str] = set()
+    unfinished = ""
+    for run in split(without_cancelled_work(notes), "run"):
+        for note in run:
+            if note.kind == "undoing" and note.name in done:
+                yield f"the compensation {note.name!r} ran again"
+            if note.kind == "undoing" and unfinished not in ("", note.name):
+                yield f"the compensation {note.name!r} has not waited for {unfinished!r}"
+            if note.kind in ("undoing", "undone"):
+                unfinished = note.name if note.kind == "undoing" else ""
+            if note.kind == "undone":
+                done.add(note.name)
+        if names(run, "died"):
+            done -= set(names(run, "undoing")[-1:])
+
+
+# -- messages ---------------------------------------------------------------------------------------------------------
+def _messages(notes: list[Note], unreceived: dict[str, list[str]]) -> Iterator[str]:
+    """Each message is received in one history and in order, or is still unreceived.
+
+    A run that dies may have stored a message without seeing it. If its attempt is not resumed, that one is not seen.
+    """
+    received: list[str] = []
+    unseen_max = 0
+    for history in split(notes, "history"):
+        received += dict.fromkeys(name.partition(" by ")[0] for name in names(history, "received"))
+        if names(history, "died") and (names(history, "cancelled") or names(history, "halted")):
+            unseen_max += 1
+    for mailbox in MAILBOXES:
+        sent = [text for text in names(notes, "sent") if text.endswith(mailbox)]
+        found = [text for text in received if text.endswith(mailbox)] + unreceived.get(mailbox, [])
+        if found != [text for text in sent if text in found] or len(sent) - len(found) > unseen_max:
+            yield f"{sent} were sent, but {found} were received or are left"
+
+
+def _receivers(notes: list[Note]) -> Iterator[str]:
+    """In all runs of an attempt, a message goes to one call. Each run gets the messages of a mailbox in order."""
+    receipts = {tuple(name.split(" by ")) for name in names(notes, "received")}
+    for side in (0, 1):
+        for name, count in Counter(receipt[side] for receipt in receipts).items():
+            if count > 1:
+                yield f"{name!r} is in several receipts: {sorted(one for one in receipts if name in one)}"
+    for run in split(notes, "run"):
+        for mailbox in MAILBOXES:
+            texts = [name.partition(" by ")[0] for name in names(run, "received")]
+            numbers = [int(text[1:].partition(" ")[0]) for text in texts if text[0] == "m" and text.endswith(mailbox)]
+            if numbers != sorted(set(numbers)):
+                yield f"one run has received the messages {numbers} of {mailbox}"
+
+
+def awaited_sources(tree: Node, notes: list[Note]) -> set[str]:
+    """Return the mailboxes and children that must wake the job after its latest run."""
+    run = split(notes, "run")[-1]
+    unwound = names(run, "unwinding")
+    if not unwound or not names(run, "suspended") or names(run, "cancelled"):
+        return set()
+    first = _node(tree, unwound[0])
+    if first.kind in BLOCKING_WAITS:
+        return {first.mailbox} if first.kind == "kept receive" else set()
+    live = before(run, "unwinding")
+    return set(Counter(names(live, "listening")) - Counter(names(live, "deaf")))
+
+
+# -- the retries of a step --------------------------------------------------------------------------------------------
+def _tries(node: Node, name: str, notes: list[Note]) -> Iterator[str]:
+    """In one attempt, a step is tried as often as its options say. A failure just before a death may not count."""
+    if node.kind not in RETRIED_STEPS:
+        return
+    options = node.options
+    certain, possible, earliest = 0, 0, 0.0
+    for run in split(notes, "run"):
+        own = [note for note in run if note.name == name and note.kind in ("tried", "failed", "exhausted")]
+        for note in own:
+            if note.kind == "tried" and certain > options.retries:
+                yield f"the step {name!r} was tried again after {certain} failures, with {options}"
+            elif note.kind == "tried" and note.at < earliest - ROUNDING_S:
+                yield f"the step {name!r} was tried {earliest - note.at:.0f} s early, with {options}"
+            elif note.kind == "exhausted" and possible <= options.retries:
+                yield f"the step {name!r} has raised after only {possible} failures, with {options}"
+            elif note.kind == "failed":
+                possible += 1
+                if note is not own[-1] or not names(run, "died"):
+                    certain += 1
+                    earliest = note.at + options.pause(certain)
