@@ -54,12 +54,14 @@ RAISED = ("Declined", "ExceptionGroup", "restart")
 def _compensations(notes: list[Note]) -> Iterator[str]:
     """If a job fails or is cancelled, each compensation runs once, newest first, as the last thing before its end."""
     undone = list(dict.fromkeys(names(notes, "undone")))
-    if names(notes, "job")[-1:] not in (["failed"], ["cancelled"]):
+    for index, note in enumerate(notes):
+        is_given_up = note.kind == "job" and note.name != "done"
+        if is_given_up and (missed := set(names(notes[:index], "registered")) - set(undone)):
+            yield f"the job has ended without its compensations {sorted(missed)}"
+    if notes[-1][:2] not in (("job", "failed"), ("job", "cancelled")):
         if names(notes, "undoing"):
             yield f"{names(notes, 'undoing')} were undone, although the job has neither failed nor been cancelled"
         return
-    if missed := set(names(notes, "registered")) - set(undone):
-        yield f"the job has ended without its compensations {sorted(missed)}"
     if unknown := set(undone) - set(names(notes, "registering")):
         yield f"{sorted(unknown)} were undone, but not registered"
         return

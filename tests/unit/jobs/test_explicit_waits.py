@@ -95,6 +95,7 @@ def test_two_branches_share_the_messages_of_one_name():
     life.send("item", "a")
     life.send("item", "b")
     assert life.end() == ["a", "b", None]
+    assert round(life.seconds / DAY) == 1, "the third must wait for its timeout"
 
 
 def test_a_retry_keeps_the_path_after_a_timeout_and_does_not_wait_again():

@@ -104,15 +104,16 @@ class Listeners:
     def first_arrived(self) -> Event | None:
         """Return the event whose message or result has come first, if any has."""
         unchecked, self._unchecked = self._unchecked, {}
-        for event in unchecked:
-            if event not in self._known and (at := self._arrivals[event].arrived_at()) is not None:
+        unknown = [event for event in unchecked if event not in self._known]
+        for event in unknown:
+            if (at := self._arrivals[event].arrived_at()) is not None:
                 heapq.heappush(self._arrived, (at, next(self._order), event))
                 self._known.add(event)
         while self._arrived:
             *_, event = heapq.heappop(self._arrived)
             if event in self._known:
                 self._known.discard(event)
-                if event in unchecked or self._arrivals[event].arrived_at() is not None:  # a rival may have taken it
+                if event in unknown or self._arrivals[event].arrived_at() is not None:  # a rival may have taken it
                     return event
         return None
 
