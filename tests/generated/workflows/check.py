@@ -43,7 +43,9 @@ class Driver:
         @zcluster.job(name="generated:workflow", retries=self._tree.retries)
         async def workflow(restarts: int) -> Any:
             run, world = zcluster.current_job(), self.world
-            return await Program(run, world.note, self._version, 1, restarts, world.count_failures).main(self._tree)
+            attempts = len(oracle.names(oracle.split(world.notes, "history")[-1], "attempt"))
+            program = Program(run, world.note, self._version, 1, restarts, attempts, world.count_failures)
+            return await program.main(self._tree)
 
         return workflow
 

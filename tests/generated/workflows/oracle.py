@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import takewhile
 from typing import NamedTuple
 
-from tests.generated.workflows.trees import Node
+from tests.generated.workflows.trees import RECEIVES, Node
 
 ROUNDING_S = 0.002
 
@@ -113,7 +113,10 @@ def _early_ends(tree: Node, notes: list[Note], scale: float) -> Iterator[str]:
     seconds = {node.name: node.seconds * scale for node in tree.walk()}
     deadlines: dict[str, float] = {}
     for note in notes:
-        if note.kind == "timed":
+        if note.kind == "attempt":  # on another path, a call may get the timeout of the one that had its number
+            seconds |= {node.name: 0 for node in tree.walk() if node.kind in RECEIVES}
+            deadlines = {name: at for name, at in deadlines.items() if seconds[name.partition(".")[0]]}
+        elif note.kind == "timed":
             deadlines.setdefault(note.name, note.at + seconds[note.name.partition(".")[0]])
         elif note.kind == "expired" and note.at < deadlines[note.name] - ROUNDING_S:
             yield f"the time of {note.name!r} ended early"

@@ -150,7 +150,8 @@ def _run(tree: Node, run: PlainRun, restarts: int, start: float) -> list[Note]:
     life = Observed()
     life.seconds = start
     with life.process() as loop:
-        task = loop.create_task(Program(run, life.note, "first", 1, restarts, life.count_failures).main(tree))
+        program = Program(run, life.note, restarts=restarts, count_failures=life.count_failures)
+        task = loop.create_task(program.main(tree))
         task.add_done_callback(lambda _: loop.stop() if life.notes[-1].kind != "over" else None)
         loop.run_forever()
         life.note("over")
@@ -160,7 +161,7 @@ def _run(tree: Node, run: PlainRun, restarts: int, start: float) -> list[Note]:
 def _effects(notes: list[Note]) -> dict[tuple[str, str, int], float]:
     times: dict[tuple[str, str, int], float] = {}
     for kind, name, at in notes:
-        if kind in ("ended", "tried", "outcome"):
+        if kind in ("ended", "failed", "outcome"):
             times[kind, name, sum(key[:2] == (kind, name) for key in times)] = at
     return times
 

@@ -64,6 +64,7 @@ class Program:
         version: the deployed code: "first", "extended" with further calls, or "unfit STEP" with another result type.
         scale: multiplies all times.
         restarts: the job's argument, which each restart increases.
+        failed_attempts: those since the history has begun.
         count_failures: returns how often the function of a step has raised an exception.
     """
 
@@ -72,6 +73,7 @@ class Program:
     version: str = "first"
     scale: float = 1.0
     restarts: int = 0
+    failed_attempts: int = 0
     count_failures: Callable[[str], int] = lambda name: 0
 
     def __post_init__(self) -> None:
@@ -173,6 +175,11 @@ class Program:
         def ask() -> Any:
             return self.run.receive(node.name, self.seconds(node))
 
+        async def ask_async() -> Any:
+            return await self.run.aio.receive(node.name, self.seconds(node))
+
+        if node.variant % 2:
+            return self.decide(node, await self.run.step(f"ask {node.name}", ask_async))
         return self.decide(node, self.run.step(f"ask {node.name}", ask))
 
     async def do_child(self, node: Node) -> str:
@@ -252,6 +259,11 @@ class Program:
     async def do_flaky_step(self, node: Node) -> str:
         self.note("called", node.name)
         return self.returned(await self.run.step(node.name, self.try_async, node))
+
+    async def do_flaky_body(self, node: Node) -> None:
+        """Raise outside any step, in the first attempts."""
+        if self.failed_attempts < node.failures:
+            raise Declined(node.name)
 
     async def do_retried_step(self, node: Node) -> str:
         self.note("called", node.name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import takewhile
 
 from tests.generated.workflows.oracle import ROUNDING_S, Note, before, names, split, without_cancelled_work
 from tests.generated.workflows.trees import BLOCKING_WAITS, MAILBOXES, RETRIED_STEPS, Node
@@ -120,6 +121,8 @@ def _receivers(notes: list[Note]) -> Iterator[str]:
         for name, count in Counter(receipt[side] for receipt in receipts).items():
             if count > 1:
                 yield f"{name!r} is in several receipts: {sorted(one for one in receipts if name in one)}"
+    if notes[0].kind == "attempt":  # a step that a retry calls again may lead it on another path
+        notes = list(takewhile(lambda note: note.kind not in ("began", "tried") or " chose " in note.name, notes))
     for run in split(notes, "run"):
         for mailbox in MAILBOXES:
             texts = [name.partition(" by ")[0] for name in names(run, "received")]

@@ -15,8 +15,9 @@ BLOCKING_WAITS = OLDER_BLOCKING_WAITS + EXPLICIT_BLOCKING_WAITS
 EXPLICIT_LEAVES = (
     *("aio receive",) * 7,
     *("aio sleep", "aio result", "retried step", "undo") * 3,
-    *("failing child", "undo in a step", "flaky step", "restart"),
+    *("failing child", "undo in a step", "flaky step", "flaky body", "restart"),
 )
+MESSAGE_LEAVES = (*("aio receive",) * 6, "step", "aio sleep", "failing step", "retried step", "aio result")
 RECEIVES = ("aio receive", "kept receive")
 RETRIED_STEPS = ("retried step", "retried blocking step", "undo in a step")
 MAILBOXES = ("mailbox a", "mailbox b")
@@ -89,14 +90,16 @@ def generate(seed: int, is_explicit: bool = False) -> Node:
     """Return a workflow. One in five has no concurrency, and every other one may wait without `await`.
 
     Args:
-        is_explicit: it also has the waits of `run.aio`, retries and compensations, and may restart or fail.
+        is_explicit: it also has the waits of `run.aio`, retries and compensations, and may restart or fail. One in
+            three of these has mostly receives.
     """
     chance = random.Random(seed)
     numbers = itertools.count()
     forms = SEQUENTIAL if seed % 5 == 0 else SEQUENTIAL + TIMEOUTS + FORKS
     leaves = LEAVES + OLDER_BLOCKING_WAITS * 2 if seed % 2 else LEAVES
     if is_explicit:
-        leaves += EXPLICIT_LEAVES + (EXPLICIT_BLOCKING_WAITS * 3 if seed % 2 else ())
+        leaves = MESSAGE_LEAVES if seed % 3 == 0 else leaves + EXPLICIT_LEAVES
+        leaves += EXPLICIT_BLOCKING_WAITS * (len(leaves) // 11) if seed % 2 else ()
 
     def node(kind: str) -> Node:
         seconds = round(chance.uniform(1000, 9000), 3)
@@ -117,5 +120,5 @@ def generate(seed: int, is_explicit: bool = False) -> Node:
         return Node("sequence", "root", 0, [node("step"), guarded, node("sleep"), node("step")])
     first = node(chance.choice(("step", "undo")))
     unguarded = grow(2, is_branch=False, forms=forms)
-    last = node(chance.choice(("step", "flaky step", "flaky step", "restart")))
+    last = node(chance.choice(("step", "flaky step", "flaky body", "restart")))
     return Node("sequence", "root", 0, [first, guarded, unguarded, last], chance.randrange(VARIANTS))

@@ -54,7 +54,8 @@ class Message(NamedTuple):
 def schedule(tree: Node, seed: int) -> list[Message]:
     """Return enough messages for any life. Some come in bursts."""
     chance, at, messages = random.Random(seed), 0.0, []
-    while tree.has(*RECEIVES) and at < 2 * RUN_MAX_S:
+    has_receives = tree.has(*RECEIVES)
+    while has_receives and at < RUN_MAX_S:
         at += chance.expovariate(1 / MESSAGE_GAP_S)
         mailbox = MAILBOXES[chance.random() < 0.3]
         for _ in range(chance.choice((1, 1, 1, 2))):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -114,6 +115,29 @@ def test_a_retry_keeps_the_path_after_a_timeout_and_does_not_wait_again():
     life.send("approval", True)
     assert (life.end(), effects) == (None, ["rejected", "told", "told"])
     assert life.seconds < 1.1 * DAY
+
+
+@pytest.mark.parametrize("raiser", ["step", "workflow"])
+@pytest.mark.parametrize("own_timeout", [None, 90])
+def test_a_retry_gets_the_messages_in_order_after_a_cancelled_receive(raiser, own_timeout):
+    async def flow():
+        run, items = current_job(), []
+        while len(items) < 2:
+            with contextlib.suppress(TimeoutError):
+                items.append(await asyncio.wait_for(run.aio.receive("item", own_timeout), 60))
+        await run.aio.sleep("pause", DAY)
+        if raiser == "step":
+            run.step("store", fail_first, 1, "store")
+        else:
+            fail_first(1, "store")
+        return items
+
+    life = Flow(flow, retries=1)
+    life.run()
+    life.run()
+    for number in range(3):
+        life.send("item", number)
+    assert (life.end(), life.info().unreceived) == ([0, 1], {"item": [2]})
 
 
 def test_children_are_awaited_beside_each_other_and_a_timeout():

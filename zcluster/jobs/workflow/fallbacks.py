@@ -6,7 +6,8 @@ had its effect. So the first call after a timeout leaves a mark, which also outl
     outcome/timed out EVENT    a Mark, for the step or wait that the timeout has cancelled
 
 In later attempts a marked step is not called, and waits for its timeout. A mark is deleted if no step has succeeded
-since, or if the timeout may have failed the attempt; see `note_failure`.
+since, or if the timeout may have failed the attempt; see `note_failure`. The mark of a `receive` stays
+once a later call has got a message of that name.
 
 A step that has raised an exception of its own gets no mark. Workflows rely on a retry to call it again, so the retry
 only warns if another step has succeeded since.
@@ -130,6 +131,10 @@ class Fallbacks:
                 timeout.is_new = True
                 journal.flush_history()  # or else a death would keep the mark, and lose the timeout
                 journal.store_outcome(outcome, KIND, records.encode(Mark(journal.epoch, timeout.seconds)))
+
+    def note_message(self, name: str) -> None:
+        """Make the timeouts of earlier receives of this name final. A retry would give them newer messages."""
+        self._marked = [timeout for timeout in self._marked if timeout.name.partition("\t")[0] != name]
 
     def note_failure(self, error: BaseException) -> None:
         """Delete the marks of the timeouts that may be the reason for the exception of an attempt."""

@@ -51,16 +51,21 @@ class ReceiveCall:
 
     def take(self, wait: Callable[[], None]) -> Any:
         """Return the value of this call's step. A new call moves the oldest value there, or None after the timeout."""
+        stored = self._journal.steps.get(self.name)
+        value = self._store_next(wait) if stored is None else stored.value
+        if value != NONE:
+            self._journal.fallbacks.note_message(self._signal)
+        return decode_plain(value)
+
+    def _store_next(self, wait: Callable[[], None]) -> bytes:
         journal = self._journal
-        if stored := journal.steps.get(self.name):
-            return decode_plain(stored.value)
         while True:
             removal = self._look()
             if removal.expected is None:
                 wait()
             value = removal.expected or NONE
             if journal.commit(journal.step_write(self.name, "receive", value), removal):
-                return decode_plain(value)
+                return value
 
     def _look(self) -> Write:
         """Return the write that removes the next value. If there is none, the next one will set the signal."""

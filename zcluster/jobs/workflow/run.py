@@ -306,10 +306,7 @@ class Run:
         return waits.take(self._journal, self._begin_receive(name, keep), timeout)
 
     async def _receive_async(self, name: str, timeout: int | None) -> Any:
-        call = self._begin_receive(name, keep=True)
-        if not enclosing_step.get():
-            self._journal.fallbacks.note_call(call.name)
-        return await self._await_arrival(call, timeout)
+        return await self._await_arrival(self._begin_receive(name, keep=True), timeout)
 
     async def _await_arrival(self, arrival: waits.Arrival, timeout: int | None) -> Any:
         from zcluster.jobs.workflow.branches import awaiting
@@ -331,6 +328,8 @@ class Run:
         journal.has_received = True
         if keep or journal.record.generation:
             names.kept.add(name)
+        if name in names.kept and not enclosing_step.get():
+            journal.fallbacks.note_call(messages.step_name(name, number))
         return ReceiveCall(journal, name, number, name in names.kept)
 
     def _check_counted(self, name: str, number: int) -> None:

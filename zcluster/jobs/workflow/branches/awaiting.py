@@ -25,7 +25,7 @@ from zcluster.jobs.workflow import deadlines, waits
 from zcluster.jobs.workflow.branches.events import Event, Gate, State
 from zcluster.jobs.workflow.branches.shelter import CoroutineProxy, Sheltered
 from zcluster.jobs.workflow.branches.timeline import Timeline
-from zcluster.jobs.workflow.branches.timers import DELAY_MAX_S, loop_time
+from zcluster.jobs.workflow.branches.timers import DELAY_MAX_S, TOGETHER_S, loop_time
 from zcluster.jobs.workflow.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
 from zcluster.jobs.workflow.call_site import Use
 from zcluster.jobs.workflow.deadlines import Span
@@ -418,6 +418,8 @@ def _listen(timeline: Timeline, event: Event, awaited: waits.Arrival, timeout: i
     event.wait = awaited.wait
     if timeout is not None:
         _set_deadline(timeline, event, awaited.wait, timeout)
+    if is_muted:  # its own deadline may have passed since the earlier attempt, but the kept timeout comes first
+        event.when = max(event.when, timeline.loop.time() + TOGETHER_S)
     timeline.listeners.add(event, awaited, is_muted=is_muted)
 
 
