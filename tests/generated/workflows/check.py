@@ -152,6 +152,11 @@ def _judge(tree: Node, world: World) -> Iterator[str]:
             yield f"a handler has acted on an exception that the plain function does not raise: {name}"
 
 
+def _pauses_while_unwinding(tree: Node) -> bool:
+    """Return whether a `finally` block has an `asyncio.sleep`, which then delays each suspension that passes it."""
+    return any(node.kind == "finally" and node.parts[1].has("pause") for node in tree.walk())
+
+
 def troubles(seed: int, points: int, points_max: int) -> Iterator[Trouble]:
     """Yield a death, a deploy or a cancellation for some of a life's points. With all points, yield both for each."""
     chance = random.Random(seed)
@@ -172,7 +177,7 @@ def faults(tree: Node, seed: int, points_max: int = 3) -> Iterator[str]:
     yield from _judge(tree, calm)
     for notes in _first_attempts(calm):
         yield from timeouts.met_too_late(tree, notes)
-    if not tree.has(*trees.BLOCKING_WAITS):
+    if not tree.has(*trees.BLOCKING_WAITS) and not (is_explicit(seed) and _pauses_while_unwinding(tree)):
         yield from plain.differences(tree, seed, calm.notes)
     chosen = list(troubles(seed, calm.points, points_max))
     for trouble in chosen:

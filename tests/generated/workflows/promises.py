@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import takewhile
 
 from tests.generated.workflows.oracle import ROUNDING_S, Note, before, names, split, without_cancelled_work
-from tests.generated.workflows.trees import BLOCKING_WAITS, MAILBOXES, RETRIED_STEPS, Node
+from tests.generated.workflows.trees import BLOCKING_WAITS, MAILBOXES, RECEIVES, RETRIED_STEPS, Node
+
+RAISED = ("Declined", "ExceptionGroup", "restart")
+"""The outcomes that may come last before a failure. A restart is then from a branch that has outlived the function."""
 
 
 def broken(tree: Node, notes: list[Note], unreceived: dict[str, list[str]]) -> Iterator[str]:
@@ -15,6 +17,7 @@ def broken(tree: Node, notes: list[Note], unreceived: dict[str, list[str]]) -> I
     yield from _endings(tree, notes)
     for history in split(notes, "history"):
         yield from _compensations(history)
+        yield from _order_in_runs(tree, history, names(notes, "sent"))
     for attempt in split(without_cancelled_work(notes), "history", "attempt"):
         yield from _receivers(attempt)
         for name in sorted(set(names(attempt, "tried"))):
@@ -46,10 +49,6 @@ def _endings(tree: Node, notes: list[Note]) -> Iterator[str]:
             if name == "failed" and not is_halted and (failures != tree.retries or outcome not in RAISED):
                 yield f"the job has failed after {failures} of {tree.retries} retries, and the outcome {outcome!r}"
             failures, is_cancelled, is_halted = 0, False, False
-
-
-RAISED = ("Declined", "ExceptionGroup", "restart")
-"""The last is from a branch that has outlived the function."""
 
 
 def _compensations(notes: list[Note]) -> Iterator[str]:
@@ -115,20 +114,32 @@ def _messages(notes: list[Note], unreceived: dict[str, list[str]]) -> Iterator[s
 
 
 def _receivers(notes: list[Note]) -> Iterator[str]:
-    """In all runs of an attempt, a message goes to one call. Each run gets the messages of a mailbox in order."""
+    """In all runs of an attempt, a message goes to one call."""
     receipts = {tuple(name.split(" by ")) for name in names(notes, "received")}
     for side in (0, 1):
         for name, count in Counter(receipt[side] for receipt in receipts).items():
             if count > 1:
                 yield f"{name!r} is in several receipts: {sorted(one for one in receipts if name in one)}"
-    if notes[0].kind == "attempt":  # a step that a retry calls again may lead it on another path
-        notes = list(takewhile(lambda note: note.kind not in ("began", "tried") or " chose " in note.name, notes))
-    for run in split(notes, "run"):
-        for mailbox in MAILBOXES:
-            texts = [name.partition(" by ")[0] for name in names(run, "received")]
-            numbers = [int(text[1:].partition(" ")[0]) for text in texts if text[0] == "m" and text.endswith(mailbox)]
-            if numbers != sorted(set(numbers)):
-                yield f"one run has received the messages {numbers} of {mailbox}"
+
+
+def _order_in_runs(tree: Node, notes: list[Note], all_sent: list[str]) -> Iterator[str]:
+    """Each run gets the messages of a mailbox in order, unless a retry has taken another path."""
+    earlier_calls: list[str] = []
+    for attempt in split(notes, "attempt"):
+        is_retry, has_new_step = attempt[0].kind == "attempt", False
+        for run in split(attempt, "run"):
+            calls, texts = [], []
+            for kind, name, _ in run:
+                has_new_step |= kind in ("began", "tried") and " chose " not in name
+                if kind == "timed" and _node(tree, name).kind in RECEIVES:
+                    calls.append(name)
+                if kind == "received" and not (is_retry and (has_new_step or calls != earlier_calls[: len(calls)])):
+                    texts.append(name.partition(" by ")[0])
+            for mailbox in MAILBOXES:
+                sent = [text for text in all_sent if text.endswith(mailbox) and text in texts]
+                if sent != [text for text in texts if text in sent]:
+                    yield f"one run has received {texts}, but they were sent as {sent}"
+        earlier_calls = [] if is_retry else calls
 
 
 def awaited_sources(tree: Node, notes: list[Note]) -> set[str]:

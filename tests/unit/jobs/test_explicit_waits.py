@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import anyio
 import pytest
 
 import zcluster
@@ -138,6 +139,31 @@ def test_a_retry_gets_the_messages_in_order_after_a_cancelled_receive(raiser, ow
     for number in range(3):
         life.send("item", number)
     assert (life.end(), life.info().unreceived) == ([0, 1], {"item": [2]})
+
+
+@pytest.mark.parametrize("form", ["sleep", "older sleep", "receive", "step"])
+def test_an_expired_cancel_scope_also_ends_the_waits_of_its_clean_up(form):
+    async def begin_and_work():
+        await work(note("begun"), DAY)
+
+    async def flow():
+        run = current_job()
+        clean_up = {
+            "sleep": lambda: run.aio.sleep("clean up", DAY),
+            "older sleep": lambda: run.sleep("clean up", DAY),
+            "receive": lambda: run.aio.receive("clean up", DAY),
+            "step": lambda: run.step("clean up", begin_and_work),
+        }
+        with anyio.move_on_after(10):
+            try:
+                await run.aio.sleep("long", DAY)
+            finally:
+                await clean_up[form]()
+        await run.aio.sleep("replay", 10)
+
+    life = Flow(flow)
+    assert (life.end(), round(life.seconds)) == (None, 20)
+    assert effects in ([], ["begun"]), "a replay must not begin the cancelled step again"
 
 
 def test_children_are_awaited_beside_each_other_and_a_timeout():

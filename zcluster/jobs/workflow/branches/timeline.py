@@ -211,7 +211,11 @@ class Timeline:
 
     def is_alone(self) -> bool:
         """Return whether nothing can happen in the body while its main task waits."""
-        return not (self._has_branches() or self.timers.pending)
+        return not (self._has_branches() or self.timers.pending or self._is_being_cancelled())
+
+    def _is_being_cancelled(self) -> bool:
+        """Return whether the main task cleans up after a timeout. AnyIO then cancels each further await, too."""
+        return self.main.cancelling() > 0 and not self.has_untimed_waits
 
     def _has_branches(self) -> bool:
         is_in_branch = asyncio.current_task() is not self.main  # an eager task runs before it is listed
@@ -249,7 +253,7 @@ class Timeline:
 
     def has_company(self) -> bool:
         """Return whether ending the run now would hold up a branch or a timeout, or one that is about to begin."""
-        if self._has_branches() or self.has_timeouts():
+        if self._has_branches() or self.has_timeouts() or self._is_being_cancelled():
             return True
         return any(inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED for coroutine in self.unawaited)
 
