@@ -13,7 +13,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=200, help="the number of workflows")
-    parser.add_argument("--points", type=int, default=3, help="the most points of each at which a run dies")
+    parser.add_argument("--points", type=int, default=3, help="the most points of each at which it is disturbed")
+    parser.add_argument("--depth", type=int, default=3, help="the deepest nesting of forms, from 1")
     parser.add_argument("--show", action="store_true", help="print each tree, and the log")
     parser.add_argument("--shrink", action="store_true", help="print a smaller tree for each that goes wrong")
     options = parser.parse_args()
@@ -21,7 +22,7 @@ def main() -> int:
         logging.disable()
     wrong = 0
     for number, seed in enumerate(range(options.first, options.first + options.count), 1):
-        tree = trees.generate(seed, check.is_explicit(seed))
+        tree = trees.generate(seed, check.is_explicit(seed), options.depth)
         if options.show:
             print(tree.outline())
         if fault := next(check.faults(tree, seed, options.points), ""):

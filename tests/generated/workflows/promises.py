@@ -73,11 +73,11 @@ def _compensations(notes: list[Note]) -> Iterator[str]:
         for later in undone[index + 1 :]:
             if first.get(("registered", earlier), len(notes)) < first["registering", later]:
                 yield f"{earlier!r} was undone before the newer {later!r}"
-    yield from _repeated_compensations(undoing)
+    yield from _repeated_compensations(notes)
 
 
 def _repeated_compensations(notes: list[Note]) -> Iterator[str]:
-    """One runs again only after it has raised or its process was ended, and the older ones wait for it."""
+    """One runs again only after an exception, a death or a cancellation of its run, and the older ones wait for it."""
     done: set[str] = set()
     unfinished = ""
     for run in split(without_cancelled_work(notes), "run"):

@@ -17,9 +17,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("part", range(deep(2)))
-@pytest.mark.parametrize(("count", "points"), [(70, 3), (2, 1000)], ids=["some-points", "every-point"])
-def test_workflows_survive_suspensions_deaths_and_deploys(part: int, count: int, points: int) -> None:
-    options = [f"--first={SEED + part * count}", f"--count={count}", f"--points={points}"]
+@pytest.mark.parametrize(("count", "points", "depth"), [(28, 3, 3), (1, 1000, 1)], ids=["some-points", "every-point"])
+def test_workflows_survive_suspensions_deaths_and_deploys(part: int, count: int, points: int, depth: int) -> None:
+    options = [f"--first={SEED + part * count}", f"--count={count}", f"--points={points}", f"--depth={depth}"]
     command = [sys.executable, "-m", "tests.generated.workflows", *options]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -86,7 +86,7 @@ class Node:
         return "\n".join(lines + [part.outline(indent + "  ") for part in self.parts])
 
 
-def generate(seed: int, is_explicit: bool = False) -> Node:
+def generate(seed: int, is_explicit: bool = False, depth_max: int = 3) -> Node:
     """Return a workflow. One in five has no concurrency, and every other one may wait without `await`.
 
     Args:
@@ -106,7 +106,7 @@ def generate(seed: int, is_explicit: bool = False) -> Node:
         return Node(kind, f"n{next(numbers)}", seconds, variant=chance.randrange(VARIANTS) if is_explicit else 0)
 
     def grow(depth: int, is_branch: bool, forms: tuple[str, ...]) -> Node:
-        if depth == 0 or (depth < 3 and chance.random() < 0.3):
+        if depth == 0 or (depth < depth_max and chance.random() < 0.3):
             return node(chance.choice((*leaves, "pause") if is_branch else leaves))
         form = node(chance.choice(forms))
         count = chance.randint(2, 3) if form.kind in FORKS else 2
@@ -115,10 +115,10 @@ def generate(seed: int, is_explicit: bool = False) -> Node:
         form.parts = [grow(depth - 1, is_branch or form.kind in FORKS, forms) for _ in range(count)]
         return form
 
-    guarded = Node("try", "all", 0, [grow(3, is_branch=False, forms=forms), node("step")])
+    guarded = Node("try", "all", 0, [grow(depth_max, is_branch=False, forms=forms), node("step")])
     if not is_explicit:
         return Node("sequence", "root", 0, [node("step"), guarded, node("sleep"), node("step")])
     first = node(chance.choice(("step", "undo")))
-    unguarded = grow(2, is_branch=False, forms=forms)
+    unguarded = grow(depth_max - 1, is_branch=False, forms=forms)
     last = node(chance.choice(("step", "flaky step", "flaky body", "restart")))
     return Node("sequence", "root", 0, [first, guarded, unguarded, last], chance.randrange(VARIANTS))
