@@ -100,6 +100,22 @@ def test_two_branches_share_the_messages_of_one_name():
     assert round(life.seconds / DAY) == 1, "the third must wait for its timeout"
 
 
+def test_a_message_goes_to_the_call_that_has_waited_longest():
+    async def send():
+        await asyncio.sleep(100.5)
+        life.send("item", "a")
+
+    async def late():
+        await current_job().step("send", send)
+        return await current_job().aio.receive("item", timeout=DAY)
+
+    async def flow():
+        return await asyncio.gather(current_job().aio.receive("item", timeout=DAY), late())
+
+    life = Flow(flow)
+    assert life.end() == ["a", None]
+
+
 def test_a_retry_keeps_the_path_after_a_timeout_and_does_not_wait_again():
     async def flow():
         run = current_job()

@@ -72,8 +72,8 @@ class Listeners:
         self._unchecked.pop(event, None)
         self._muted.pop(event, None)
         self._known.discard(event)
-        if arrival is not None and not records.is_for_child(arrival.wait):
-            self._check_rivals(arrival.wait.signal)
+        if arrival is not None and not records.is_for_child(arrival.wait):  # it may have deleted its rivals' signal
+            self._unchecked |= dict.fromkeys(self._listening_for(arrival.wait.signal))
         self._note_change()
 
     def unmute(self) -> bool:
@@ -82,11 +82,10 @@ class Listeners:
         self._unchecked |= muted
         return bool(muted)
 
-    def _check_rivals(self, signal: str) -> None:
-        """Look again for the events that wait for messages of one name. One of them may have deleted its signal."""
-        for event, arrival in self._arrivals.items():
-            if arrival.wait.signal == signal and event not in self._muted:
-                self._unchecked[event] = None
+    def _listening_for(self, signal: str) -> list[Event]:
+        """Return the events that wait for messages of one name, oldest first."""
+        events = (event for event, arrival in self._arrivals.items() if arrival.wait.signal == signal)
+        return [event for event in events if event not in self._muted]
 
     def _note_change(self) -> None:
         self._changed_at = self._loop.time()
@@ -114,8 +113,15 @@ class Listeners:
             if event in self._known:
                 self._known.discard(event)
                 if event in unknown or self._arrivals[event].arrived_at() is not None:  # a rival may have taken it
-                    return event
+                    return self._longest_waiting(event)
         return None
+
+    def _longest_waiting(self, event: Event) -> Event:
+        """Return the event that gets the message which this one has found. An earlier one may not have looked yet."""
+        wait = self._arrivals[event].wait
+        if records.is_for_child(wait):
+            return event
+        return self._listening_for(wait.signal)[0]
 
     def waking(self, wait: Wait) -> Wait:
         """Return the wait of a suspension, with the signals of all events, and a time to look for those without one."""
