@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
+import anyio
 import pytest
 
 import zcluster
@@ -95,6 +97,23 @@ def test_two_branches_share_the_messages_of_one_name():
     life.send("item", "a")
     life.send("item", "b")
     assert life.end() == ["a", "b", None]
+    assert round(life.seconds / DAY) == 1, "the third must wait for its timeout"
+
+
+def test_a_message_goes_to_the_call_that_has_waited_longest():
+    async def send():
+        await asyncio.sleep(100.5)
+        life.send("item", "a")
+
+    async def late():
+        await current_job().step("send", send)
+        return await current_job().aio.receive("item", timeout=DAY)
+
+    async def flow():
+        return await asyncio.gather(current_job().aio.receive("item", timeout=DAY), late())
+
+    life = Flow(flow)
+    assert life.end() == ["a", None]
 
 
 def test_a_retry_keeps_the_path_after_a_timeout_and_does_not_wait_again():
@@ -113,6 +132,54 @@ def test_a_retry_keeps_the_path_after_a_timeout_and_does_not_wait_again():
     life.send("approval", True)
     assert (life.end(), effects) == (None, ["rejected", "told", "told"])
     assert life.seconds < 1.1 * DAY
+
+
+@pytest.mark.parametrize("raiser", ["step", "workflow"])
+@pytest.mark.parametrize("own_timeout", [None, 90])
+def test_a_retry_gets_the_messages_in_order_after_a_cancelled_receive(raiser, own_timeout):
+    async def flow():
+        run, items = current_job(), []
+        while len(items) < 2:
+            with contextlib.suppress(TimeoutError):
+                items.append(await asyncio.wait_for(run.aio.receive("item", own_timeout), 60))
+        await run.aio.sleep("pause", DAY)
+        if raiser == "step":
+            run.step("store", fail_first, 1, "store")
+        else:
+            fail_first(1, "store")
+        return items
+
+    life = Flow(flow, retries=1)
+    life.run()
+    life.run()
+    for number in range(3):
+        life.send("item", number)
+    assert (life.end(), life.info().unreceived) == ([0, 1], {"item": [2]})
+
+
+@pytest.mark.parametrize("form", ["sleep", "older sleep", "receive", "step"])
+def test_an_expired_cancel_scope_also_ends_the_waits_of_its_clean_up(form):
+    async def begin_and_work():
+        await work(note("begun"), DAY)
+
+    async def flow():
+        run = current_job()
+        clean_up = {
+            "sleep": lambda: run.aio.sleep("clean up", DAY),
+            "older sleep": lambda: run.sleep("clean up", DAY),
+            "receive": lambda: run.aio.receive("clean up", DAY),
+            "step": lambda: run.step("clean up", begin_and_work),
+        }
+        with anyio.move_on_after(10):
+            try:
+                await run.aio.sleep("long", DAY)
+            finally:
+                await clean_up[form]()
+        await run.aio.sleep("replay", 10)
+
+    life = Flow(flow)
+    assert (life.end(), round(life.seconds)) == (None, 20)
+    assert effects in ([], ["begun"]), "a replay must not begin the cancelled step again"
 
 
 def test_children_are_awaited_beside_each_other_and_a_timeout():
