@@ -496,6 +496,17 @@ def cancel(
         ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running, undo=not no_undo), "cancelled"))
 
 
+def _undoing_note(job: Job[Any]) -> str:
+    """Say what remains to be done for a job that has just been cancelled."""
+    with suppress(UnknownJob):  # with keep=0, it is deleted at once
+        undoing = job.info().undoing
+        if undoing == "cancelled":
+            return "; it ends when its compensations have run, unless you add --no-undo"
+        if undoing == "failed":
+            return "; it ends as failed, without its remaining compensations"
+    return ""
+
+
 def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:
     """Retry or cancel jobs, and report each. `done` is the word for success. Return the exit code."""
     changed = []
@@ -503,7 +514,7 @@ def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any
     for job in chosen:
         if change(job):
             changed.append(job.id)
-            app.show(escape(f"{done.capitalize()} {job.id}"))
+            app.show(escape(f"{done.capitalize()} {job.id}{_undoing_note(job) if done == 'cancelled' else ''}"))
             continue
         info = job.info()
         state = info.state
@@ -512,6 +523,8 @@ def _change_each(app: App, chosen: Iterable[Job[Any]], change: Callable[[Job[Any
             hint = "; to interrupt it, add --running" if (done, state) == ("cancelled", "running") else ""
             if done == "retried" and info.awaits_retry:
                 hint = "; to end its back-off, add --now"
+            if done == "cancelled" and info.undoing:
+                hint = ", for the compensations of its failure; to give them up, add --no-undo"
             app.error(escape(f"job {job.id} was not {done}: its state is {state}{hint}"))
     app.emit({done: changed, "unchanged": unchanged})
     if unchanged:

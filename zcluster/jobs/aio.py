@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.client.aio`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.client.aio`."""
 
 from zcluster.jobs.client.aio import AsyncJob, AsyncJobs
 

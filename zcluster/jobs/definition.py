@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.model.definition`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.model.definition`."""
 
 from zcluster.jobs.model.definition import JobSpec, job
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.workflow.direct`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.workflow.direct`."""
 
 from zcluster.jobs.workflow.direct import current_job
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.calls.enqueueing`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.calls.enqueueing`."""
 
 from zcluster.jobs.calls.enqueueing import IdTaken
 

@@ -441,7 +441,7 @@ class JobTask:
             exit_fork()
         if journal.before_wait is not None and journal.ending is None:
             with suppress(*ENDINGS):
-                current.get()._unawaited.check_at_return()
+                current.get()._note_return()
         if journal.ending is not None:
             return self._ended(journal, journal.ending)
         if journal.has_received:

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.workflow.failure_hooks`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.workflow.failure_hooks`."""
 
 from zcluster.jobs.workflow.failure_hooks import on_failure
 

@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.model.info`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.model.info`."""
 
 from zcluster.jobs.model.info import (
     AttemptInfo,

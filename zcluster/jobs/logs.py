@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.workflow.logs`, kept for programs that import this path."""
+"""A released import path of `zcluster.jobs.workflow.logs`."""
 
 from zcluster.jobs.workflow.logs import JobFilter
 

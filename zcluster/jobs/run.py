@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.workflow.run`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.workflow.run`."""
 
 from zcluster.jobs.workflow.run import Child, ChildOptions, Run
 

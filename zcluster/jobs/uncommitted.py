@@ -1,4 +1,4 @@
-"""An alias of `zcluster.jobs.workflow.uncommitted`, kept for programs and pickles that name this path."""
+"""A released import path of `zcluster.jobs.workflow.uncommitted`."""
 
 from zcluster.jobs.workflow.uncommitted import WaitInTransaction
 

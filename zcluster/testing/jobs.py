@@ -118,7 +118,7 @@ class JobsUnderTest(metaclass=HidesInternals):
             raise AssertionError(f"{'; '.join(problems)}. Pass the module of the jobs to zcluster_jobs.run()")
         if allow_failures:
             return jobs
-        failed = [job for job in jobs if job.state == "failed"]
+        failed = [job for job in jobs if job.state == "failed" or (job.undoing and job.awaits_retry)]
         if failed:
             raise AssertionError(f"{plural(len(failed), 'job')} failed:\n{describe_jobs(self.client, failed)}")
         failures = list(consumers.failures())

@@ -52,7 +52,7 @@ def test_a_failing_compensation_is_shown_until_a_user_gives_it_up(client):
     shown = z_json("-c", client.spec.directory, "jobs", "show", job.id)
     assert (shown["undoing"], shown["last_error"]) == ("failed", "KeyError: 'flight'")
     z_json("-c", client.spec.directory, "jobs", "cancel", job.id, "--running", "--no-undo")
-    assert (job.wait(WAIT_S).state, "car undone" in effects(client, "stuck")) == ("cancelled", False)
+    assert (job.wait(WAIT_S).state, "car undone" in effects(client, "stuck")) == ("failed", False)
 
 
 def test_a_restarting_job_keeps_its_unique_text_and_messages_but_not_its_children(client):

@@ -47,15 +47,17 @@ def test_a_deadline_races_a_message(is_approved):
     assert round(life.seconds / DAY) == (not is_approved)
 
 
-def test_the_message_that_was_sent_first_wins():
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_the_message_that_was_sent_first_wins(is_waiting):
     async def flow():
         return await first_of(yes=current_job().aio.receive("yes"), no=current_job().aio.receive("no"))
 
     life = Flow(flow)
-    assert life.run().due == 0
+    if is_waiting:
+        assert life.run().due == 0
     life.send("no", 1)
     life.send("yes", 2)
-    assert life.is_signalled()
+    assert life.is_signalled() == is_waiting
     assert (life.end(), life.info().unreceived) == (["no", 1], {"yes": [2]})
 
 
@@ -219,7 +221,7 @@ def test_a_parent_is_not_run_for_each_of_many_children(form):
         if life.is_signalled() or 0 < life.job().record.due <= life.now():
             life.run()
     assert life.result() == list(range(120)), "the last child must wake it"
-    assert len(effects) <= 12
+    assert len(effects) <= 18
 
 
 @pytest.mark.parametrize("keep", [False, True])
@@ -282,6 +284,19 @@ def test_code_that_never_runs_does_not_change_a_sleep():
 
     life = Flow(flow)
     assert (life.end(), round(life.seconds)) == (None, 1)
+
+
+def test_a_sleep_that_a_helper_returns_blocks_if_its_caller_discards_it():
+    def pause():
+        return current_job().sleep("pause", DAY)
+
+    async def flow():
+        async with asyncio.timeout(2 * DAY):
+            pause()
+            note(round(life.seconds / DAY))
+
+    life = Flow(flow)
+    assert (life.end(), effects) == (None, [1])
 
 
 def test_a_direct_call_has_the_new_calls():

@@ -154,6 +154,34 @@ def test_progress_does_not_go_back_in_a_replay(wait):
     assert (seen, set(seen)) == (sorted(seen), {0, 1, 2, 3, 4})
 
 
+@pytest.mark.parametrize("reports", [["first", "second"], ["same stuck", "same"], ["waiting", "waiting ready"]])
+def test_progress_ends_with_the_last_report_of_the_last_attempt(reports):
+    def flow():
+        run = current_job()
+        for report in reports[run.attempt - 1].split():
+            run.progress(report)
+        run.step("prepare", note, "prepare")
+        run.step("work", fail_first, 1, "work")
+
+    life = Flow(flow, retries=1)
+    assert (life.end(), life.info().progress) == (None, reports[1].split()[-1])
+
+
+def test_a_further_try_under_another_name_keeps_the_inner_result(caplog):
+    def pay():
+        charge("ada")
+        return fail_first(1, "receipt")
+
+    def flow():
+        with pytest.raises(ConnectionError):
+            current_job().step("try 1", pay)
+        current_job().sleep("pause", 1)
+        current_job().step("try 2", pay)
+
+    assert (Flow(flow).end(), effects) == (None, ["ada", "receipt", "receipt"])
+    assert "'card' is not called again" in caplog.text
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_cancelled_run_does_all_of_its_clean_up(is_async, caplog):
     def interrupted():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from datetime import date
 
@@ -90,7 +91,7 @@ def test_a_failing_compensation_is_shown_and_retried_before_the_older_ones():
     life.run()
     assert life.run().due > life.now()
     assert [state for _, _, state in life.steps()] == ["done", "failed", "registered", "registered"]
-    assert "'refund' has raised ConnectionError" in life.info().attempts[-1].error
+    assert "'refund' has raised ConnectionError" in life.job().record.undoing.error
     assert (life.end(), effects) == ("failed: KeyError: 'order'", ["newest", "refund", "refund", "refund", "oldest"])
     assert [state for _, _, state in life.steps()] == ["done", "done", "failed", "done"]
 
@@ -108,6 +109,63 @@ def test_each_try_of_a_step_may_register_its_own_compensation():
     assert effects == ["reserve", "reserve", "release 1", "tell", "release 0"]
 
 
+class Booking:
+    def __init__(self, number):
+        self.number = number
+
+    def cancel(self):
+        note(f"cancel {self.number}")
+
+
+@pytest.mark.parametrize("form", ["argument", "method", "closure"])
+def test_a_retry_adds_a_compensation_only_if_it_differs(form):
+    def flow():
+        run = current_job()
+        booking = Booking(min(run.attempt, 2))
+        calls = {"argument": [Booking.cancel, booking], "method": [booking.cancel]}
+        run.undo("cancel", *calls.get(form, [lambda: Booking.cancel(booking)]))
+        run.sleep(f"replay {run.attempt}", 1)
+        raise KeyError
+
+    assert (Flow(flow, retries=2).end(), effects) == ("failed: KeyError", ["cancel 2", "cancel 1"])
+
+
+def test_giving_up_the_compensations_of_a_failure_leaves_the_job_failed():
+    def flow():
+        current_job().undo("refund", fail_first, 99, "refund")
+        raise KeyError
+
+    life = Flow(flow)
+    life.run()
+    life.run()
+    assert (life.info().awaits_retry, life.cancel(), life.cancel(undo=False)) == (True, False, True)
+    assert (life.end(), effects, life.steps()) == ("failed: KeyError", ["refund"], [("refund", "undo", "skipped")])
+
+
+def test_a_retry_after_compensations_trusts_no_child():
+    def flow():
+        book(current_job(), "car")
+        current_job().options(id="booking").enqueue("child", echo, 1)
+        raise KeyError
+
+    life = Flow(flow)
+    life.end()
+    life.retry()
+    assert "put run.restarts in it" in life.end()
+
+
+def test_a_restart_warns_of_a_branch_that_it_cuts_off(caplog):
+    async def flow():
+        run = current_job()
+        if not run.restarts:
+            handler = asyncio.create_task(run.aio.sleep("handler", DAY))
+            await run.aio.sleep("main", 1)
+            assert not handler.done()
+            run.restart()
+
+    assert (Flow(flow).end(), "other branches are at work" in caplog.text) == (None, True)
+
+
 def refund_later():
     run = current_job()
     run.sleep("cool off", DAY)
@@ -119,6 +177,7 @@ def test_a_compensation_may_be_async_or_have_steps_and_waits(is_async):
     def flow():
         current_job().undo("async", work, "async")
         current_job().undo("later", refund_later)
+        current_job().undo("later again", refund_later)
         raise KeyError
 
     async def flow_async():
@@ -126,7 +185,7 @@ def test_a_compensation_may_be_async_or_have_steps_and_waits(is_async):
 
     assert (Flow(flow_async if is_async else flow).end(), effects) == (
         "failed: KeyError",
-        ["refund", "refund", "async"],
+        ["refund", "refund", "refund", "async"],
     )
 
 

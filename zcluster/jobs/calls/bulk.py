@@ -157,7 +157,7 @@ def cancel_all(
     sweep = _Sweep(progress)
 
     def decide(job: StoredJob) -> Steps[Write | None]:
-        if not selection.matches(job.record) or records.is_being_cancelled(job.record):
+        if not selection.matches(job.record) or job.record.undoing is not None:
             return None
         return (yield from cancel_write(job))
 

@@ -1,6 +1,7 @@
 """The values that `Job.send` leaves for `Run.receive`: one queue for each job and name.
 
     message/NAME              the first value, until it is received
+    first-sent/NAME           when that was sent, as decimal text
     later-message/NAME<tab>N  each further value. N begins with the store's revision, so keys sort in sending order
     message-id/NAME<tab>ID    exists once a value has been sent with this id
     repeated/NAME             exists once the workflow has found no value in a second or later `receive`, or has
@@ -96,7 +97,8 @@ def send(keys: QueueKeys, data: DataKeys, name: str, message: bytes, message_id:
 
     reasons_for_later = (data.steps + name, data.repeated + name, data.history)
     is_first = [Write(key, None, None, is_check=True) for key in reasons_for_later]
-    first = Write(data.messages + name, None, message, others=((signal, b""),))
+    time_of_first = (data.first_sent + name, b"%d" % CLOCK.read())
+    first = Write(data.messages + name, None, message, others=((signal, b""), time_of_first))
     if (yield partial(transact, [*is_first, first, *id_writes])):
         return True
     # The signal is read first, because a workflow writes `repeated` when it deletes the signal.

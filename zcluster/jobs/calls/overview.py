@@ -135,7 +135,7 @@ def waiting_for(
     if wait is not None and wait.pending and (is_delayed or not record.due):
         return _describe_wait(wait, until)
     if record.undoing is not None and record.undoing.error:
-        return f"it tries its compensations again{until.replace('until', 'at')}, after {record.undoing.error}"
+        return f"a compensation has failed: {record.undoing.error}; it waits for another try{until}"
     if is_delayed and record.failures:
         return f"it waits for a retry{until}"
     if is_delayed:

@@ -368,15 +368,16 @@ def cancel(job: Handle, running: bool, undo: bool = True) -> Steps[bool]:
     """Cancel a waiting or failed job, and with `running` also a running one.
 
     Returns:
-        Whether it is cancelled now, or will be after its compensations.
+        Whether it is cancelled now, or will be after its compensations. For a job that runs those of a failure,
+        whether they are given up.
     """
     options.checked_flag("running", running)
     options.checked_flag("undo", undo)
 
     def decide(stored: StoredJob) -> Steps[Write | bool]:
         state = stored.record.state
-        if undo and records.is_being_cancelled(stored.record):
-            return True
+        if undo and stored.record.undoing is not None:
+            return records.is_being_cancelled(stored.record)
         if state in ("waiting", "failed") or (state == "running" and running):
             return (yield from cancel_write(stored, undo))
         return state == "cancelled"
@@ -387,6 +388,8 @@ def cancel(job: Handle, running: bool, undo: bool = True) -> Steps[bool]:
 def cancel_write(job: StoredJob, undo: bool = True) -> Steps[Write]:
     """Return the write that cancels a job. With `undo`, its compensations run first."""
     keys, record = QueueKeys(job.queue), job.record
+    if record.undoing is not None and record.undoing.state == "failed":
+        return transitions.give_up_compensations(keys, job)
     write = transitions.cancel(keys, job, time.time_ns())
     if not undo or not record.attempt or record.ended:
         return write

@@ -95,6 +95,8 @@ def _compensations(data: DataKeys, record: JobRecord) -> Steps[list[StepInfo]]:
             error = end.value.decode()
             info = replace(info, state="failed" if error else "done", error=error)
             info = replace(info, started_at=seconds(end.began), ended_at=seconds(end.at))
+        elif record.ended and record.is_undone:
+            info = replace(info, state="skipped")
         elif next_error:
             info, next_error = replace(info, state="failed", error=next_error), ""
         infos.append(info)

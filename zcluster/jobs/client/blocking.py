@@ -184,7 +184,7 @@ class Job(BaseJob["Client"], Generic[T]):
 
         Args:
             running: also cancel a running job. Its process is stopped, and no further step is stored.
-            undo: with False, its remaining compensations do not run.
+            undo: with False, its remaining compensations do not run. If a failure has begun them, it ends as `failed`.
         """
         return run(self._client.kv, single_job.cancel(self._handle, running, undo))
 

@@ -330,7 +330,7 @@ class Backlog:
                 self._unadopted[record.function] += 1
             if record.expires or record.function in self._expires:
                 self.expiring[record.function].add(entry)
-            if record.due and self._skip_delays and not _awaited_signals(record):
+            if record.due and self._skip_delays and not _is_timeout(record):
                 entry.timed_out = True
             elif record.due:
                 self._timers.push(record.due, 0, entry)
@@ -585,6 +585,12 @@ class Backlog:
         return SummaryRecord(
             FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, figures, unadopted=dict(self._unadopted)
         )
+
+
+def _is_timeout(record: JobRecord) -> bool:
+    """Return whether a job is due at the timeout of a wait for a signal, and not at the end of a delay or a sleep."""
+    wait = record.wait
+    return wait is not None and wait.pending and bool(wait.signal or (wait.signals and wait.deadline))
 
 
 def _awaited_signals(record: JobRecord) -> tuple[str, ...]:

@@ -102,7 +102,7 @@ class StepInfo(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         kind: "step", "transaction", "sleep", "receive", "child" or "undo". A transaction that has failed is a "step".
         state: "done", "failed" or "waiting"; for a child, any state of a job, or "deleted". A compensation is
-            "registered" until it runs.
+            "registered" until it runs, and "skipped" if it was given up before.
         started_at: when its function was called, or its child enqueued; None for other kinds.
         error: its latest exception, unless it has succeeded since.
         waiting_for: a sentence about the sleep or `receive` in which the workflow waits.

@@ -110,11 +110,13 @@ class Undoing(msgspec.Struct, frozen=True, array_like=True, gc=False):
         state: the state in which it then ends. Its record keeps the error or the reason meanwhile.
         failures: the runs of compensations that have failed.
         error: why the latest of those has failed.
+        is_given_up: its next run calls none of them, and only lets the job runner end the job.
     """
 
     state: Literal["failed", "cancelled"]
     failures: int = 0
     error: str = ""
+    is_given_up: bool = False
 
 
 class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -152,6 +154,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         trace: the carrier of the span that created it; see `zcluster.tracing`.
         generation: the number of times that it has begun again with an empty history.
         is_undone: a compensation may have run, so a retry begins a new generation.
+        undone_before: the work of the generations before this one may have been undone.
     """
 
     format: int
@@ -200,6 +203,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     generation: int = 0
     undoing: Undoing | None = None
     is_undone: bool = False
+    undone_before: int = 0
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -424,11 +428,13 @@ class Compensation(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         step: the step in whose function it was registered, if any.
+        epoch: that of the run that registered it; see `Journal.epoch`.
         call: a pickle of the function with its arguments.
     """
 
     name: str
     step: str
+    epoch: str
     call: bytes
 
 
@@ -518,6 +524,8 @@ def stored_schedule_key(name: str) -> str:
 
 def awaits_retry(record: JobRecord) -> bool:
     """Return whether a job was given a back-off, after an exception or `Retry`, and has not been claimed since."""
+    if record.undoing is not None:
+        return record.state == "waiting" and bool(record.due) and record.wait is None
     return record.state == "waiting" and bool(record.started and record.due) and not record.resumes
 
 
@@ -599,7 +607,7 @@ class DataKeys:
             also `child_retries` and `compensations`.
         history: exists from the second generation on. See OLD_HISTORY.
         attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
-        messages, later_messages, repeated, refused, message_ids: the values of `Job.send`; see `messages`.
+        messages, later_messages, first_sent, repeated, refused, message_ids: the values of `Job.send`; see `messages`.
     """
 
     def __init__(self, queue: str, ref: str) -> None:
@@ -617,6 +625,7 @@ class DataKeys:
         self.attempts = prefix + "attempt/"
         self.messages = prefix + "message/"
         self.later_messages = prefix + "later-message/"
+        self.first_sent = prefix + "first-sent/"
         self.repeated = prefix + "repeated/"
         self.refused = prefix + "refused/"
         self.message_ids = prefix + "message-id/"

@@ -478,6 +478,8 @@ def reclaim(keys: QueueKeys, job: Stored, now: int) -> Write:
     if new.state != "running":
         return _write(keys, job, new)
     new = replace(new, state="waiting", due=0, interruptions=new.interruptions + 1)
+    if new.undoing is not None:
+        return _write(keys, job, replace(new, resumes=True))
     return _write(keys, job, new, [_attempt(keys, job, "its job runner vanished", "", now)])
 
 
@@ -546,15 +548,22 @@ def _settle_undoing(keys: QueueKeys, job: Stored, outcome: Returned | Raised | L
     assert undoing is not None
     if isinstance(outcome, Returned):
         return _write(keys, job, replace(new, state=undoing.state, ended=now, wait=None, undoing=None, is_undone=True))
-    new = replace(new, state="waiting", due=0, deaths=0, interruptions=0)
+    new = replace(new, state="waiting", resumes=True, due=0, deaths=0, interruptions=0)
     if isinstance(outcome, Lost) and not outcome.charged:
         return _write(keys, job, new)
     pause = backoff(UNDO_BACKOFF, undoing.failures, UNDO_BACKOFF_MAX)
     if isinstance(outcome, Deferred):
         pause = outcome.after
-    error, error_type = (outcome.error, outcome.error_type) if isinstance(outcome, Raised) else (outcome.reason, "")
-    new = replace(new, undoing=Undoing(undoing.state, undoing.failures + 1, error), due=now + pause, due_set=now)
-    return _write(keys, job, new, [_attempt(keys, job, error, error_type, now)])
+    error = outcome.error.removeprefix("CompensationFailed: ") if isinstance(outcome, Raised) else outcome.reason
+    undoing = replace(undoing, failures=undoing.failures + 1, error=error)
+    return _write(keys, job, replace(new, undoing=undoing, wait=None, due=now + pause, due_set=now))
+
+
+def give_up_compensations(keys: QueueKeys, job: Stored) -> Write:
+    """Let a job that has failed end without its remaining compensations. Only a job runner knows its failure hooks."""
+    old = job.record
+    new = replace(old, state="waiting", serial=old.serial + 1, parked=False, resumes=True, wait=None, due=0, due_set=0)
+    return _write(keys, job, replace(new, undoing=Undoing("failed", is_given_up=True)))
 
 
 def begin_by(record: JobRecord, expires: int) -> int:
@@ -617,6 +626,7 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
         others.append((_parent_signal(old), None))
     if old.is_undone:
         new, further = _next_generation(keys, job.id, new)
+        new = replace(new, undone_before=new.generation)
         others += further
     return _write(keys, job, new, others)
 

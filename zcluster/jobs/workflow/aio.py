@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from zcluster.errors import WrongType
 from zcluster.jobs.options import Duration
+from zcluster.jobs.workflow import compensations
 from zcluster.jobs.workflow.waits import remaining, remaining_timeout
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class AsyncWaits:
+class AwaitableWaits:
     """The type of `run.aio`. Each wait begins when it is awaited, and works with `gather`, `wait` and timeouts.
 
     Once all branches wait, the job occupies no worker. Inside a step, a wait holds up all branches.
@@ -27,6 +28,7 @@ class AsyncWaits:
     async def sleep(self, name: str, seconds: Duration | datetime) -> None:
         """Go on after this time, or at this datetime."""
         duration = remaining("the time of a sleep", seconds)
+        name = compensations.own_name(name)
         self._run._begin(name, "sleep")
         await self._run._sleep_async(name, duration)
 

@@ -26,6 +26,8 @@ from zcluster.jobs.workflow.steps import Call, reading
 
 FAN_OUT_MIN: Final = 4
 """A workflow that waits for fewer children is woken for each."""
+COLLECTED_MIN: Final = 8
+"""So is one that has taken fewer results, because it may need only a few."""
 LOOK_INTERVAL_MIN: Final = 100 * MS
 LOOK_INTERVAL_MAX: Final = 10 * SECOND
 
@@ -59,6 +61,7 @@ class FanOut:
     def __init__(self, journal: Journal) -> None:
         self.is_collecting = False
         self._journal = journal
+        self._collected = 0
         self._uncollected: dict[str, int] = {}  # step -> when it has enqueued its child
 
     def add(self, step: str) -> None:
@@ -66,13 +69,13 @@ class FanOut:
         self._uncollected[step] = time.time_ns() if stored is None else stored.at
 
     def remove(self, step: str, *, is_new: bool) -> None:
-        self._uncollected.pop(step, None)
+        self._collected += self._uncollected.pop(step, None) is not None
         self.is_collecting |= is_new
 
     def later_waking(self) -> LaterWaking | None:
         """Return how to wake the workflow, unless the end of the child for which it waits should do that."""
         journal = self._journal
-        if not self.is_collecting or len(self._uncollected) < FAN_OUT_MIN:
+        if not self.is_collecting or self._collected < COLLECTED_MIN or len(self._uncollected) < FAN_OUT_MIN:
             return None
         present = journal.signals()
         signals = [records.child_signal(step, journal.record.generation) for step in self._uncollected]

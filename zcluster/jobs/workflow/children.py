@@ -146,10 +146,22 @@ def _is_usable(journal: Journal, template: Template, job: NewJob, holder: str) -
         return False
     record = records.JOB.read(key, value)
     _check_function(template, holder, record)
+    if _is_undone_child(journal, record):
+        raise Conflict(
+            f"the id or unique text of the child belongs to job {holder!r}, whose work the compensations may have "
+            "undone; put run.restarts in it"
+        )
     warning = enqueueing.taken_warning(job, record)
     if warning:
         warnings.warn(warning, enqueueing.IdTaken, stacklevel=5)
     return True
+
+
+def _is_undone_child(journal: Journal, child: JobRecord) -> bool:
+    parent = child.parent
+    if parent is None or parent.generation >= journal.record.undone_before:
+        return False
+    return (parent.queue, parent.id, parent.created) == (journal.keys.queue, journal.id, journal.record.created)
 
 
 def _check_function(template: Template, holder: str, record: JobRecord) -> None:

@@ -14,7 +14,9 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cached_property, partial
+from hashlib import blake2b
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -24,20 +26,22 @@ from zcluster.errors import Error, InvalidInput, TooLarge, Unpicklable, WrongTyp
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import UNDO_OUTCOMES, UNDONE_OUTCOMES, Compensation
-from zcluster.jobs.options import checked_name
+from zcluster.jobs.options import NAME_LENGTH_MAX, checked_name
 from zcluster.jobs.retries import Abort, Retry
 from zcluster.jobs.workflow import event_loop
 from zcluster.jobs.workflow.journal import LOGGER, Journal, enclosing_step, step_write
 
 KIND: Final = "undo"
 
+_running: Final[ContextVar[int]] = ContextVar("zcluster.jobs.compensation", default=0)
+
 
 class CompensationFailed(Error):
     """A compensation has raised an exception, which is the cause of this one."""
 
 
-def encode(name: str, call: partial[Any]) -> Compensation:
-    """Return a call of `Run.undo` as it is stored.
+def encode(name: str, call: partial[Any]) -> bytes:
+    """Return the pickle of a compensation's call.
 
     Raises:
         WrongType: The function does not take these arguments, or they cannot be stored.
@@ -52,10 +56,9 @@ def encode(name: str, call: partial[Any]) -> Compensation:
         except TypeError as error:
             raise WrongType(f"the compensation {name!r} cannot be called with these arguments: {error}") from None
     try:
-        pickle = pickles.stamped(pickles.dump(call, f"the compensation {name!r}"))
+        return pickles.stamped(pickles.dump(call, f"the compensation {name!r}"))
     except Unpicklable as error:
         raise WrongType(f"{error}. Pass a function of a module, and plain arguments such as ids") from None
-    return Compensation(name, enclosing_step.get(), pickle)
 
 
 def checked_call(name: str, function: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[Any]:
@@ -77,8 +80,8 @@ def _stored(journal: Journal) -> dict[int, Compensation]:
 class Registrations:
     """The calls of `Run.undo` in one run.
 
-    Outside steps, a name stands for one compensation. The function of a step may run again and have a second effect,
-    so there a call with other arguments adds a compensation.
+    A replay adds none. But a retry of the job or of a step may have a second effect, so there a call with another
+    function or other arguments adds a compensation, although it has the same name.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -88,32 +91,32 @@ class Registrations:
         self._count = 0
 
     @cached_property
-    def _calls(self) -> dict[tuple[str, str], list[bytes]]:
-        """The pickles by name and enclosing step."""
-        calls: dict[tuple[str, str], list[bytes]] = {}
+    def _registered(self) -> dict[tuple[str, str], list[Compensation]]:
+        """The job's compensations, by name and enclosing step."""
+        registered: dict[tuple[str, str], list[Compensation]] = {}
         for number, compensation in _stored(self._journal).items():
-            calls.setdefault((compensation.name, compensation.step), []).append(compensation.call)
+            registered.setdefault((compensation.name, compensation.step), []).append(compensation)
             self._count = max(self._count, number)
-        return calls
+        return registered
 
     def add(self, name: str, call: partial[Any]) -> None:
         """Store a compensation, unless an earlier run has. If it cannot be stored, fail the job past any handler."""
-        step = enclosing_step.get()
+        journal, step = self._journal, enclosing_step.get()
         with self._lock:
-            if not step and name in self._names:
-                raise InvalidInput(f"the compensation {name!r} comes twice in this run; put a number or id in its name")
+            earlier = self._registered.setdefault((name, step), [])
             if not step:
+                if name in self._names:
+                    raise InvalidInput(f"the compensation {name!r} comes twice in this run; put an id in its name")
                 self._names.add(name)
-            earlier = self._calls.setdefault((name, step), [])
-            if earlier and not step:
-                return
+                if any(compensation.epoch == journal.epoch for compensation in earlier):
+                    return
             try:
-                compensation = encode(name, call)
-                if not any(_is_same(pickle, compensation.call, call) for pickle in earlier):
-                    self._store(compensation)
-                    earlier.append(compensation.call)
+                new = Compensation(name, step, journal.epoch, encode(name, call))
+                if not any(_is_same(compensation.call, new.call) for compensation in earlier):
+                    self._store(new)
+                    earlier.append(new)
             except (WrongType, TooLarge) as error:
-                self._journal.halt(error)
+                journal.halt(error)
 
     def _store(self, compensation: Compensation) -> None:
         journal = self._journal
@@ -125,16 +128,26 @@ class Registrations:
         self._count += 1
 
 
-def _is_same(earlier: bytes, pickle: bytes, call: partial[Any]) -> bool:
-    """Return whether a stored call has the same arguments. Equal values, such as sets, may have different pickles."""
-    if earlier == pickle:
+def _is_same(earlier: bytes, new: bytes) -> bool:
+    """Return whether two stored calls are equal. Their pickles may differ in a set's order or in a line number."""
+    if earlier == new:
         return True
     try:
-        stored = pickles.load(earlier)
-        is_closure = "<" in getattr(call.func, "__qualname__", "<")  # it may differ in what it has captured
-        return not is_closure and bool((stored.args, stored.keywords) == (call.args, call.keywords))
+        first, second = _parts(pickles.load(earlier)), _parts(pickles.load(new))
+        return pickles.dump(first) == pickles.dump(second) or first == second
     except Exception:
         return False
+
+
+def _parts(call: partial[Any]) -> list[object]:
+    """Return the name of a call's function, and all the values that it is called with."""
+    function = call.func
+    if not inspect.isroutine(function):
+        return [function, call.args, call.keywords]
+    owner = getattr(function, "__self__", None)
+    cells = [cell.cell_contents for cell in getattr(function, "__closure__", None) or ()]
+    defaults = getattr(function, "__defaults__", None), getattr(function, "__kwdefaults__", None)
+    return [function.__module__, function.__qualname__, owner, cells, defaults, call.args, call.keywords]
 
 
 # -- running them -----------------------------------------------------------------------------------------------------
@@ -160,7 +173,20 @@ async def await_all(journal: Journal) -> None:
                 await result
 
 
+def own_name(step: str) -> str:
+    """Return the name under which a step is stored. Each compensation has names of its own."""
+    number = _running.get()
+    if not number:
+        return step
+    suffix = f" (undo {number})"
+    if len(checked_name("the name of a step", step)) + len(suffix) > NAME_LENGTH_MAX:
+        return f"{step[: NAME_LENGTH_MAX // 2]} {blake2b(step.encode(), digest_size=8).hexdigest()}{suffix}"
+    return step + suffix
+
+
 def _remaining(journal: Journal) -> list[tuple[int, Compensation]]:
+    if journal.record.undoing is not None and journal.record.undoing.is_given_up:
+        return []
     stored = _stored(journal)
     numbers = [number for number in stored if f"{UNDONE_OUTCOMES}{number}" not in journal.outcomes]
     return [(number, stored[number]) for number in sorted(numbers, reverse=True)]
@@ -171,6 +197,7 @@ def _calling(journal: Journal, number: int, compensation: Compensation) -> Itera
     """Surround the call of a compensation, and store that it has run. For its inner steps, it counts as a step."""
     began, failure = time.time_ns(), ""
     token = enclosing_step.set(f"{compensation.name}\tundo {number}")
+    number_token = _running.set(number)
     try:
         yield
     except Retry:
@@ -179,10 +206,9 @@ def _calling(journal: Journal, number: int, compensation: Compensation) -> Itera
         failure = describe(error).error
         LOGGER.exception("job %s has given up its compensation %r", journal.id, compensation.name)
     except Exception as error:
-        raise CompensationFailed(
-            f"the compensation {compensation.name!r} has raised {describe(error).error}"
-        ) from error
+        raise CompensationFailed(f"{compensation.name!r} has raised {describe(error).error}") from error
     finally:
+        _running.reset(number_token)
         enclosing_step.reset(token)
     journal.check_going()  # the function may have swallowed a wait
     journal.store_outcome(f"{UNDONE_OUTCOMES}{number}", "undone", failure.encode(), began)

@@ -121,6 +121,10 @@ class DirectRun(Run):
         return self._created
 
     @property
+    def restarts(self) -> int:
+        return 0
+
+    @property
     def metadata(self) -> dict[str, Any]:
         return dict(decode_plain(self._metadata)) if self._metadata else {}
 

@@ -1,79 +1,110 @@
-"""`Run.progress`: storing a job's reports, except those that a replay only repeats."""
+"""`Run.progress`: storing a job's reports, except those that a replay only repeats.
+
+A report outside steps is a repeat if an earlier run has made the same reports up to it. To tell, a workflow stores a
+running checksum for each of its reports:
+
+    outcome/reports N    the checksums of the Nth page of reports, from 0
+"""
 
 from __future__ import annotations
 
+import threading
 from functools import cached_property
-from typing import Final
+from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from zcluster.errors import Timeout, Unknown
-from zcluster.jobs.calls import messages
 from zcluster.jobs.model import records
+from zcluster.jobs.model.records import FORMAT, StepRecord
 from zcluster.jobs.values import PLAIN
-from zcluster.jobs.workflow.journal import UNAVAILABLE, Journal, Replaced
+from zcluster.jobs.workflow.journal import UNAVAILABLE, Journal, Replaced, enclosing_step
 from zcluster.platform.clock import monotonic
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.transaction import Transaction
 
 TIMEOUT_S: Final = 1.0
 PAUSE_S: Final = 10.0
-
-
-def result_of(child: str) -> str:
-    """Return the name under which `Progress.passed` takes the wait for a child."""
-    return f"result {child}"
+KIND: Final = "reports"
+CHECKSUM_BYTES: Final = 4
+PAGE_BYTES: Final = 200 * CHECKSUM_BYTES
+PAGES_MAX: Final = 100
+"""A replay stores the reports beyond these again."""
 
 
 class Progress:
-    """The reports of one run. They are dropped until it has come as far as the earlier runs, or does something new."""
+    """The reports of one run."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._passed: set[str] = set()
-        self._has_caught_up = False
+        self._lock = threading.Lock()
+        self._checksum = 0
+        self._checksums = bytearray()
+        self._stored_bytes = 0  # of those
+        self._repeat: bytes | None = None  # the latest report, if it was left out
         self._paused_until = 0.0
 
-    def passed(self, name: str) -> None:
-        """Note that the run has come to a step or a wait."""
-        if not self._has_caught_up:
-            self._passed.add(name)
-
-    def catch_up(self) -> None:
-        """Note that the run calls the function of a step, which no replay does."""
-        self._has_caught_up = True
+    @cached_property
+    def _earlier(self) -> bytes:
+        """The checksums of earlier runs."""
+        pages: list[bytes] = []
+        if self._journal.is_replay():
+            while page := self._journal.outcomes.get(f"{KIND} {len(pages)}"):
+                pages.append(page.value)
+        return b"".join(pages)
 
     def report(self, value: object) -> None:
+        data = self._journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
+        is_repeat = not enclosing_step.get() and self._add_checksum(data)
+        self._repeat = data if is_repeat else None
+        if not is_repeat:
+            self._store(data)
+
+    def _add_checksum(self, data: bytes) -> bool:
+        """Count a report outside steps, and return whether it is a repeat."""
+        with self._lock:
+            start = len(self._checksums)
+            if start == PAGES_MAX * PAGE_BYTES:
+                return False
+            self._checksum = crc32(data, self._checksum)
+            self._checksums += self._checksum.to_bytes(CHECKSUM_BYTES)
+            is_repeat = self._earlier[start : start + CHECKSUM_BYTES] == self._checksums[start:]
+            if is_repeat:
+                self._stored_bytes = len(self._checksums)
+            return is_repeat
+
+    def begin_workflow(self) -> None:
+        """Store the checksums of the reports before the first step or wait. Other jobs store none."""
+        if self._stored_bytes < len(self._checksums):
+            self._store(None)
+
+    def finish(self) -> None:
+        """At the job's end, store its last report if an earlier attempt has gone beyond it."""
+        if self._repeat is not None and len(self._checksums) < len(self._earlier):
+            self._store(self._repeat)
+
+    def _store(self, data: bytes | None) -> None:
         journal = self._journal
-        data = journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
-        if monotonic() < self._paused_until or self._is_replaying():
+        if monotonic() < self._paused_until:
             return
         transaction = journal.transaction()
-        transaction.put(journal.data.progress, data)
+        if data is not None:
+            transaction.put(journal.data.progress, data)
+        covered_bytes = self._put_checksums(transaction) if journal.before_wait is not None else 0
         try:
             if not transaction.commit(TIMEOUT_S):
                 journal.end(Replaced())
+            self._stored_bytes = max(self._stored_bytes, covered_bytes)
         except (Timeout, Unknown):
             pass  # a slow store may still apply it, and has held this run up for long enough
         except UNAVAILABLE:
             self._paused_until = monotonic() + PAUSE_S
 
-    def _is_replaying(self) -> bool:
-        if self._has_caught_up:
-            return False
-        timeline = self._journal.timeline
-        if timeline is not None and timeline.turns is not None and timeline.history.upcoming() is not None:
-            return True
-        self._has_caught_up = self._farthest <= self._passed
-        return not self._has_caught_up
-
-    @cached_property
-    def _farthest(self) -> set[str]:
-        """The latest step or result that earlier runs have stored, and their latest wait."""
-        journal, wait = self._journal, self._journal.record.wait
-        if not journal.is_replay():
-            return set()
-        results = {name: outcome for name, outcome in journal.outcomes.items() if outcome.kind == "result"}
-        stored = journal.steps | results
-        names = {max(stored, key=lambda name: stored[name].at)} if stored else set()
-        if wait is not None and records.is_for_child(wait):
-            names.add(result_of(wait.step))
-        elif wait is not None:
-            names.add(messages.step_name(wait.step, wait.call + 1) if wait.signal else wait.step)
-        return names
+    def _put_checksums(self, transaction: Transaction) -> int:
+        """Add the pages that have changed to a transaction, and return the size of all checksums."""
+        size_bytes = len(self._checksums)
+        if self._stored_bytes < size_bytes:
+            for start in range(self._stored_bytes - self._stored_bytes % PAGE_BYTES, size_bytes, PAGE_BYTES):
+                page = StepRecord(FORMAT, KIND, 0, bytes(self._checksums[start : start + PAGE_BYTES]))
+                transaction.put(f"{self._journal.data.outcomes}{KIND} {start // PAGE_BYTES}", records.encode(page))
+        return size_bytes

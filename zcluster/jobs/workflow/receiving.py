@@ -47,7 +47,9 @@ class ReceiveCall:
         removal = self._look()
         if removal.expected is None:
             return None
-        return messages.sent_at(removal.key) if removal.key.startswith(self._journal.data.later_messages) else 0
+        if removal.key.startswith(self._journal.data.later_messages):
+            return messages.sent_at(removal.key)
+        return int(self._journal.get(self._journal.data.first_sent + self._signal) or 0)
 
     def take(self, wait: Callable[[], None]) -> Any:
         """Return the value of this call's step. A new call moves the oldest value there, or None after the timeout."""

@@ -7,7 +7,7 @@ generation deletes it, because it may be too large for one transaction.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from zcluster.errors import Busy, TooLarge
@@ -15,7 +15,7 @@ from zcluster.jobs.calls import room
 from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import OLD_HISTORY
-from zcluster.jobs.workflow.journal import Journal, patiently
+from zcluster.jobs.workflow.journal import LOGGER, Journal, patiently
 
 if TYPE_CHECKING:
     from zcluster.client.kv.transaction import Transaction
@@ -65,6 +65,20 @@ def _maybe_commit(journal: Journal, fill: Callable[[Transaction], None]) -> bool
         return transaction.commit().succeeded
     except (Busy, TooLarge):
         return False
+
+
+def warn_of_unfinished_branches(journal: Journal) -> None:
+    """Warn if a restart cuts off a branch that does more than wait for a message."""
+    timeline = journal.timeline
+    if timeline is not None and timeline.is_in_body() and timeline.has_busy_branches():
+        _warn_of_branches(journal.record.function)
+
+
+@cache
+def _warn_of_branches(function: str) -> None:
+    LOGGER.warning(
+        "%s restarts while other branches are at work, which then never finish. Await or cancel them first", function
+    )
 
 
 def warn_of_long_history(journal: Journal) -> None:

@@ -37,12 +37,12 @@ from zcluster.jobs.model.transitions import Restarted, add_write
 from zcluster.jobs.options import Duration, checked_flag, checked_name
 from zcluster.jobs.values import NONE, decode_plain, signature_of
 from zcluster.jobs.workflow import children, compensations, deadlines, parameters, restarting, step_retries, waits
-from zcluster.jobs.workflow.aio import AsyncWaits
+from zcluster.jobs.workflow.aio import AwaitableWaits
 from zcluster.jobs.workflow.call_site import Use, use_of_result
 from zcluster.jobs.workflow.child_results import ChildName, FanOut, ResultCall
 from zcluster.jobs.workflow.fallbacks import Fallbacks
 from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
-from zcluster.jobs.workflow.progress import Progress, result_of
+from zcluster.jobs.workflow.progress import Progress
 from zcluster.jobs.workflow.receiving import ReceiveCall
 from zcluster.jobs.workflow.step_names import StepNames
 from zcluster.jobs.workflow.step_retries import RetriedStep, StepOptions
@@ -118,14 +118,19 @@ class Run:
         return compensations.Registrations(self._journal)
 
     @property
-    def aio(self) -> AsyncWaits:
+    def aio(self) -> AwaitableWaits:
         """The waits for an `async def`: `await run.aio.sleep(...)`, `receive(...)` and `result(child)`."""
-        return AsyncWaits(self)
+        return AwaitableWaits(self)
 
     @property
     def enqueued_at(self) -> float:
         """The time at which the job was enqueued, in seconds since the epoch."""
         return self._journal.record.created / SECOND
+
+    @property
+    def restarts(self) -> int:
+        """How often the job has begun again with an empty history: by `restart`, or by a retry after compensations."""
+        return self._journal.record.generation
 
     @property
     def metadata(self) -> dict[str, Any]:
@@ -144,8 +149,8 @@ class Run:
     def progress(self, value: object) -> None:
         """Store any plain value, such as 0.4 or {"rows": 1200}, as the job's `info().progress`.
 
-        Each call is one write. Reports are dropped while the store is unavailable or full, and while a workflow
-        replays what earlier runs have done.
+        Each call is one write. Reports are dropped while the store is unavailable or full, and if a replay
+        of a workflow only repeats them.
 
         Raises:
             WrongType: The value is not plain data, and so cannot be stored.
@@ -163,6 +168,7 @@ class Run:
         An exception of the function is passed on. A result that cannot be stored, or that no longer fits the code after
         a deploy, fails the job past any handler.
         """
+        name = compensations.own_name(name)
         call = self._prepare_step(name, function, args, kwargs)
         result: T = self._hand_out(name, call, use_of_result()) if inspect.iscoroutinefunction(function) else call()
         return result
@@ -177,8 +183,6 @@ class Run:
         bound = partial(function, *args, **kwargs)
         signature = signature_of(function.__func__ if inspect.ismethod(function) else function)  # which is cached
         call = StepCall(journal, name, names.count_call(name), names.used, bound, signature, self._uncommitted)
-        if call.ended_at() is None:
-            self._progress.catch_up()
         if inspect.iscoroutinefunction(function):
             from zcluster.jobs.workflow.branches import awaiting
 
@@ -214,9 +218,7 @@ class Run:
         """Free the names that a failed try has used inside a step, and return that of the sleep before the next."""
         self._enter()
         self._names.free_inside(step)
-        name = records.backoff_step(step, f"{self._journal.epoch} {self._names.calls[step]}{enclosing_tries.get()}")
-        self._progress.passed(name)
-        return name
+        return records.backoff_step(step, f"{self._journal.epoch} {self._names.calls[step]}{enclosing_tries.get()}")
 
     def undo(self, name: str, function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Register a compensation: a call that is made if the job fails for good or is cancelled.
@@ -235,7 +237,8 @@ class Run:
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End this run, and begin the job again with these arguments, an empty history and all its retries.
 
-        It keeps its id, options and unreceived messages. Its compensations are dropped, and its children go on alone.
+        It keeps its id, options and unreceived messages. Its compensations are dropped, its other branches end
+        after their steps in flight, and its children go on alone.
 
         Raises:
             WrongType, TooLarge: as for `Jobs.enqueue`.
@@ -247,6 +250,7 @@ class Run:
         arguments = journal.check_size(signature.encode_arguments(args, kwargs), "the arguments of the restart have")
         self._enter()
         self._unawaited.check_at_return()
+        restarting.warn_of_unfinished_branches(journal)
         journal.restart(Restarted(arguments, " ".join(signature.positional_names)))
 
     def _refuse_in_compensation(self, call: str) -> None:
@@ -260,6 +264,7 @@ class Run:
         A time in the past is over at once. In an `async def`, await `run.aio.sleep` instead.
         """
         duration = waits.remaining("the time of a sleep", seconds)
+        name = compensations.own_name(name)
         self._begin(name, "sleep")
         return self._sleep(name, duration, use_of_result())
 
@@ -372,7 +377,7 @@ class Run:
     @overload
     def enqueue(self, name: str, function: str | DjangoTask, /, *args: Any, **kwargs: Any) -> Child[Any]: ...
     def enqueue(self, name: str, function: Any, /, *args: Any, **kwargs: Any) -> Child[Any]:
-        """Enqueue a child job, once in the life of this job. The child stays while this job may need it.
+        """Enqueue a child job, once until this job restarts. The child stays while this job may need it.
 
         The child has this job's metadata, unless `options` gives it other.
 
@@ -389,6 +394,7 @@ class Run:
         self, name: str, target: Any, args: Sequence[Any], kwargs: Mapping[str, Any], chosen: Options
     ) -> Child[Any]:
         journal = self._journal
+        name = compensations.own_name(name)
         signature = children.result_signature(target)
         stored = self._begin(name, "enqueue")
         if stored is None:
@@ -410,12 +416,11 @@ class Run:
 
     def _begin_result(self, child: ChildName, timeout: int | None) -> ResultCall:
         self._enter()
-        self._progress.passed(result_of(child.step))
         return ResultCall(self._call_of(child.step), child, self._journal.fan_out, timeout is not None)
 
     @contextmanager
     def transaction(self, name: str) -> Iterator[Transaction]:
-        """Yield a store transaction that is committed when the block ends, and applied once in the job's life.
+        """Yield a store transaction that is committed when the block ends, and applied once until the job restarts.
 
         The block itself runs in every run of the job, but its operations have results only in the run that commits it.
 
@@ -428,6 +433,7 @@ class Run:
             Timeout, NoQuorum, Unknown: The store has not answered, and the job has `rerun=False`.
         """
         journal = self._journal
+        name = compensations.own_name(name)
         stored, transaction = self._begin(name, "transaction"), journal.transaction()
         add_write(transaction, journal.step_write(name, "transaction", NONE))
         try:
@@ -484,7 +490,6 @@ class Run:
 
     def _note_step(self, name: str) -> None:
         journal = self._journal
-        self._progress.passed(name)
         if name not in journal.steps:
             journal.fan_out.is_collecting = False
         self._names.total += 1
@@ -507,9 +512,15 @@ class Run:
                 if self._job_function is not None:
                     parameters.keep(journal, signature_of(self._job_function))
                 journal.before_wait = self._before_wait
+                self._progress.begin_workflow()
         if journal.timeline is not None:
             journal.timeline.enter()
         self._unawaited.check_discarded()
+
+    def _note_return(self) -> None:
+        """Finish a workflow whose function has returned."""
+        self._unawaited.check_at_return()
+        self._progress.finish()
 
     def _release(self) -> None:
         """Let go of the run's data once its outcome is known."""
@@ -555,6 +566,7 @@ class ChildOptions:
             raise WrongType(
                 f"a step takes only the options {', '.join(step_retries.DEFAULTS)}; the others are for enqueue"
             )
+        name = compensations.own_name(name)
         spec = step_retries.checked(self._for_steps)
         step = RetriedStep(run, name, spec, partial(run._prepare_step, name, function, args, kwargs))
         is_async = inspect.iscoroutinefunction(function)

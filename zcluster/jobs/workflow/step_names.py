@@ -56,7 +56,7 @@ class StepNames:
         return stored
 
     def _is_of_another_call(self, name: str, outer: str) -> bool:
-        """Return whether a stored step belongs to the function of another step, which this run has replayed."""
+        """Return whether a stored step belongs to the function of another step, whose result this run has replayed."""
         journal = self._journal
         stored_outer = journal.stored_enclosure(name)
         if stored_outer == outer:
@@ -66,7 +66,13 @@ class StepNames:
         seen = {name}
         while stored_outer and stored_outer not in seen:
             if stored_outer in self.calls and not self._encloses(stored_outer, outer):
-                return True
+                if stored_outer in journal.steps:
+                    return True
+                journal.warn_once(
+                    f"shared {name}",
+                    f"the step {name!r} is not called again, because it has succeeded inside {stored_outer!r}, which "
+                    "then failed. If this is another call, give it another name",
+                )
             seen.add(stored_outer)
             stored_outer = journal.stored_enclosure(stored_outer)
         return False

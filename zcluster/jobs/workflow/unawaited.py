@@ -1,7 +1,7 @@
 """Noticing the steps of async functions that a workflow has not awaited, and that have therefore not run.
 
 its result was discarded at the call         the job fails before its next step, or at its end
-the run has awaited no such step at all      the job fails at its end
+a plain function has run no such step        the job fails at its end
 otherwise                                    a warning, because a workflow may prepare steps and need only some
 """
 
@@ -34,6 +34,7 @@ class UnawaitedSteps:
         self._discarded: dict[object, _Discarded] = {}
         self._kept: dict[object, tuple[str, Step]] = {}
         self._has_awaited = False
+        self._was_without_loop = False
 
     def hand_out(self, name: str, begin: Callable[[], Step], use: Use) -> Step:
         """Return a coroutine that awaits `begin()`."""
@@ -46,6 +47,8 @@ class UnawaitedSteps:
             return await begin()
 
         coroutine = step()
+        coroutine.__qualname__ = f"run.step({name})"  # for Python's own warning
+        self._was_without_loop |= not _is_loop_running()
         if use is Use.DISCARDED:
             self._discarded[key] = _Discarded(name, weakref.ref(coroutine))
         else:
@@ -66,7 +69,7 @@ class UnawaitedSteps:
         """Fail the job, or warn, if its function has returned without awaiting a step."""
         self.check_discarded()
         names = [name for name, step in self._kept.values() if inspect.getcoroutinestate(step) == inspect.CORO_CREATED]
-        if names and not self._has_awaited:
+        if names and not self._has_awaited and self._was_without_loop:
             self._journal.halt(_refusal(names[0]))
         if names:
             LOGGER.warning(
@@ -75,6 +78,16 @@ class UnawaitedSteps:
 
     def release(self) -> None:
         self._kept.clear()
+
+
+def _is_loop_running() -> bool:
+    import asyncio
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _refusal(name: str) -> InvalidInput:

@@ -242,6 +242,11 @@ class Timeline:
         others = self.new_tasks | self.durable_tasks | {event.task for event in self.events.values()}
         return bool(others - ancestors)
 
+    def has_busy_branches(self) -> bool:
+        """Return whether a task that is not cancelled waits for a step, a sleep or a child."""
+        busy = (event.task for event in self.events.values() if not event.name.startswith("receive "))
+        return any(task is not None and not task.cancelling() for task in busy)
+
     def fire_timeout(self, delay: float) -> bool:
         """End the timeout around the current task whose delay is nearest to this. Return whether there is any."""
         tasks = set(self._lineage(asyncio.current_task()))
