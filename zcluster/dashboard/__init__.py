@@ -4,6 +4,7 @@
     replay    pure: the recent events, each with the cluster's state after it
     sampler   polls the router for task runs and the replicas for the ends of their logs, while a page is open
     records   the jobs and streams that the page lists, and the buttons of a job
+    equal_failures  groups failed jobs and attempts by their errors
     backlogs  the history and trend of each queue and consumer group
     pulse     a client that polls the cluster to measure the write rate and the response time
     work      sample tasks for the "Send tasks" button
