@@ -67,3 +67,15 @@ class Flow(Life):
         return [
             (one.name, one.kind, one.state) for one in steps.run(self.client.kv, step_report.describe(HANDLE, True))
         ]
+
+
+@zcluster.job(name="flows:stored")
+async def stored(month: int) -> list[Any]:
+    """The workflow of `format-1-compensations.json`."""
+    run = zcluster.current_job()
+    run.progress(month)
+    if month == 1:
+        run.restart(2)
+    run.undo("refund", note, f"refund {month}")
+    run.step("bill", lambda: run.step("card", note, f"card {month}"))
+    return await asyncio.gather(run.aio.receive("a"), run.aio.receive("b", timeout=DAY))

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.generated.workflows.simulation import Life
+from tests.unit.jobs import flows
 from tests.unit.jobs.world import KEYS, World, function
 from zcluster.coordination.steps import run
 from zcluster.errors import FormatTooNew, StorageError
@@ -105,6 +107,19 @@ def test_the_declarations_of_format_1_open() -> None:
     assert run(store, single_job.info(Handle("default", "early", ""))).args == []
     assert records.STORED_SCHEDULE.read("", sample[keys.stored_schedules + "yearly"]).adoptable
     assert not records.JOB.read("", SAMPLE[keys.jobs + "waiting"]).adoptable, "its queue may have been chosen"
+
+
+@pytest.mark.parametrize(
+    ("moment", "result", "effects"), [("waiting", ["late", "early"], []), ("undoing", "cancelled: ", ["refund 2"])]
+)
+def test_a_restarted_workflow_with_a_compensation_goes_on(moment: str, result: object, effects: list[str]) -> None:
+    life = Life()
+    life.seconds = 10
+    for key, value in json.loads(Path(__file__).with_name("format-1-compensations.json").read_text())[moment].items():
+        life.client.kv.put(key, bytes.fromhex(value))
+    flows.effects.clear()
+    life.send("a", "late")
+    assert (life.finish(flows.stored), flows.effects) == (result, effects)
 
 
 def test_a_newer_format_and_a_foreign_value_are_told_apart() -> None:
