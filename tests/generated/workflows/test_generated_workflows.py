@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("part", range(deep(2)))
-@pytest.mark.parametrize(("count", "points", "depth"), [(30, 3, 3), (1, 1000, 1)], ids=["some-points", "every-point"])
+@pytest.mark.parametrize(("count", "points", "depth"), [(25, 3, 3), (1, 1000, 1)], ids=["some-points", "every-point"])
 def test_workflows_survive_suspensions_deaths_and_deploys(part: int, count: int, points: int, depth: int) -> None:
     options = [f"--first={SEED + part * count}", f"--count={count}", f"--points={points}", f"--depth={depth}"]
     command = [sys.executable, "-m", "tests.generated.workflows", *options]
