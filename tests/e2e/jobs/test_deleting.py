@@ -128,7 +128,7 @@ def test_a_parent_goes_with_its_children_and_their_signals(client: zcluster.Clie
     values = ended("root", "cancelled", 1)
     for number in range(1500):
         values |= ended(f"j{number}", "cancelled", parent=Parent("default", "root", 1, str(number)))
-        values[KEYS.signal("1.root", records.child_signal(str(number)))] = b""
+        values[KEYS.signal("1.root", records.child_signal(str(number), 0))] = b""
     store(client, values)
     delete_by(way, client, "cancelled")
 

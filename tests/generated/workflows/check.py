@@ -157,6 +157,12 @@ def _pauses_while_unwinding(tree: Node) -> bool:
     return any(node.kind == "finally" and node.parts[1].has("pause") for node in tree.walk())
 
 
+def _sleeps_after_a_cancel_scope(tree: Node) -> bool:
+    """Return whether a `finally` block inside a scope of AnyIO has a `run.sleep`, which passes in full at its call."""
+    inside = (node for scope in tree.walk() if scope.kind in trees.CANCEL_SCOPES for node in scope.parts[0].walk())
+    return any(node.kind == "finally" and node.parts[1].has("sleep") for node in inside)
+
+
 def troubles(seed: int, points: int, points_max: int) -> Iterator[Trouble]:
     """Yield a death, a deploy or a cancellation for some of a life's points. With all points, yield both for each."""
     chance = random.Random(seed)
@@ -177,7 +183,8 @@ def faults(tree: Node, seed: int, points_max: int = 3) -> Iterator[str]:
     yield from _judge(tree, calm)
     for notes in _first_attempts(calm):
         yield from timeouts.met_too_late(tree, notes)
-    if not tree.has(*trees.BLOCKING_WAITS) and not (is_explicit(seed) and _pauses_while_unwinding(tree)):
+    has_limit = is_explicit(seed) and (_pauses_while_unwinding(tree) or _sleeps_after_a_cancel_scope(tree))
+    if not tree.has(*trees.BLOCKING_WAITS) and not has_limit:
         yield from plain.differences(tree, seed, calm.notes)
     chosen = list(troubles(seed, calm.points, points_max))
     for trouble in chosen:

@@ -180,7 +180,8 @@ def test_an_expired_cancel_scope_also_ends_the_waits_of_its_clean_up(form):
         await run.aio.sleep("replay", 10)
 
     life = Flow(flow)
-    assert (life.end(), round(life.seconds)) == (None, 20)
+    has_blocked = form == "older sleep"  # it passes at its call, as in earlier releases
+    assert (life.end(), round(life.seconds)) == (None, 20 + has_blocked * DAY)
     assert effects in ([], ["begun"]), "a replay must not begin the cancelled step again"
 
 

@@ -46,7 +46,8 @@ class StepNames:
         if stored is not None and stored.kind != kind:
             message = f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name"
             journal.halt(Conflict(message))
-        if stored is not None and self._is_of_another_call(name, outer):
+        has_own_check = kind == "receive" and journal.record.undoing is None  # with better advice
+        if stored is not None and not has_own_check and self._is_of_another_call(name, outer):
             raise repeated(name)
         self.used.add(name)
         if outer:

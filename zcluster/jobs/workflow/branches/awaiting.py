@@ -262,7 +262,8 @@ class SleepCall:
         if self.is_made_up:
             return
         event = Event(f"sleep {self.name}", State.SLEEPING, gate=timeline.loop.create_future())
-        is_alone = timeline.is_alone() and event.name not in timeline.history.begun
+        is_alone = timeline.is_only_task() if self.has_blocked else timeline.is_alone()
+        is_alone = is_alone and event.name not in timeline.history.begun
         if is_alone or timeline.is_inserted(event.name) or not timeline.is_in_body():
             if not self.has_blocked:
                 self.block()

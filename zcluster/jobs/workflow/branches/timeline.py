@@ -211,7 +211,11 @@ class Timeline:
 
     def is_alone(self) -> bool:
         """Return whether nothing can happen in the body while its main task waits."""
-        return not (self._has_branches() or self.timers.pending or self._is_being_cancelled())
+        return self.is_only_task() and not self._is_being_cancelled()
+
+    def is_only_task(self) -> bool:
+        """Return whether the main task has no branch, event or timer beside it."""
+        return not (self._has_branches() or self.timers.pending)
 
     def _is_being_cancelled(self) -> bool:
         """Return whether the main task cleans up after a timeout. AnyIO then cancels each further await, too."""
@@ -258,7 +262,7 @@ class Timeline:
 
     def has_company(self) -> bool:
         """Return whether ending the run now would hold up a branch or a timeout, or one that is about to begin."""
-        if self._has_branches() or self.has_timeouts() or self._is_being_cancelled():
+        if self._has_branches() or self.has_timeouts():
             return True
         return any(inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED for coroutine in self.unawaited)
 
