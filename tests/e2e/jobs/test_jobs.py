@@ -221,9 +221,12 @@ def test_a_running_job_is_cancelled_only_on_request(client: zcluster.Client, tmp
 def test_short_jobs_do_not_wait_for_a_long_one(client: zcluster.Client, tmp_path: Path) -> None:
     long = client.jobs.enqueue(shop.hold, tmp_path)
     short = client.jobs.enqueue_many(shop.echo, zip(range(300), strict=True))
-    assert [job.result(WAIT_S) for job in short] == list(range(300))
-    assert long.info().state == "running"
-    (tmp_path / "go").touch()
+    try:
+        assert [job.result(WAIT_S) for job in short] == list(range(300))
+        until(lambda: notes(tmp_path))  # its worker may have had to start a process first
+        assert long.info().state == "running"
+    finally:
+        (tmp_path / "go").touch()  # or else it would keep a worker from all later tests
     assert long.result(WAIT_S) == 1
 
 
