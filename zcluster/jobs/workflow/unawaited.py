@@ -46,8 +46,8 @@ class UnawaitedSteps:
             self._kept.pop(key, None)
             return await begin()
 
+        step.__qualname__ = f"run.step({name})"  # for Python's own warning
         coroutine = step()
-        coroutine.__qualname__ = f"run.step({name})"  # for Python's own warning
         self._was_without_loop |= not _is_loop_running()
         if use is Use.DISCARDED:
             self._discarded[key] = _Discarded(name, weakref.ref(coroutine))
