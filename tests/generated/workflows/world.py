@@ -119,7 +119,10 @@ class World(Observed):
     def _cancel(self) -> None:
         self._has_cancelled = True
         with self._acting():
-            assert self.cancel()
+            has_failed = self.job().record.undoing is not None
+            assert self.cancel() != has_failed, "a job can be cancelled unless it runs the compensations of a failure"
+        if has_failed:
+            return
         self.announce("cancelled")
 
     def apply(self, op: Any) -> Any:
