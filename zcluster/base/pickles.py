@@ -6,6 +6,7 @@ that its caller writes differently. Calls of tasks and actors use `shipping.pick
 
 from __future__ import annotations
 
+import enum
 import functools
 import io
 import pickle
@@ -71,6 +72,9 @@ def _cloudpickler() -> Any:
                 # The qualified name tells a nested or local class from others of the same name.
                 _, _, _, namespace, *_ = reduced[1]
                 namespace["__qualname__"] = value.__qualname__
+            if isinstance(value, enum.EnumType) and isinstance(reduced, tuple):
+                attributes, _ = reduced[2]
+                attributes.pop("__msgspec_cache__", None)  # decoding a member leaves it, and it cannot be pickled
             return reduced
 
     return Cloudpickler

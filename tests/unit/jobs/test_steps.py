@@ -10,6 +10,7 @@ import zcluster
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
 from zcluster.jobs import Abort
+from zcluster.jobs.workflow import progress
 
 
 async def fail_first_async(times, effect):
@@ -130,7 +131,9 @@ def test_steps_may_be_prepared_and_not_all_needed(caplog):
 
 
 @pytest.mark.parametrize("wait", ["sleep", "receive", "child", "retry"])
-def test_progress_does_not_go_back_in_a_replay(wait):
+def test_progress_does_not_go_back_in_a_replay(wait, monkeypatch):
+    monkeypatch.setattr(progress, "monotonic", lambda: 0)  # a slow machine must not look like work
+
     def flow():
         run = current_job()
         run.progress(0)
@@ -165,6 +168,21 @@ def test_progress_ends_with_the_last_report_of_the_last_attempt(reports):
 
     life = Flow(flow, retries=1)
     assert (life.end(), life.info().progress) == (None, reports[1].split()[-1])
+
+
+def test_a_retry_shows_the_progress_of_work_that_it_really_repeats(monkeypatch):
+    def flow():
+        run = current_job()
+        run.step("prepare", int)
+        for percent in (0, 50):
+            life.seconds += 1
+            run.progress(percent)
+            note(life.info().progress)
+        run.step("finish", fail_first, 1, "finish")
+
+    life = Flow(flow, retries=1)
+    monkeypatch.setattr(progress, "monotonic", lambda: life.seconds)
+    assert (life.end(), effects) == (None, [0, 50, "finish"] * 2)
 
 
 def test_a_further_try_under_another_name_keeps_the_inner_result(caplog):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import dataclass
 from datetime import date
+from enum import Enum
 
+import msgspec
 import pytest
 
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
@@ -122,12 +125,53 @@ def test_a_retry_adds_a_compensation_only_if_it_differs(form):
     def flow():
         run = current_job()
         booking = Booking(min(run.attempt, 2))
+        if form == "method":  # its object counts only after a new step
+            run.step(f"book {run.attempt}", int)
         calls = {"argument": [Booking.cancel, booking], "method": [booking.cancel]}
         run.undo("cancel", *calls.get(form, [lambda: Booking.cancel(booking)]))
         run.sleep(f"replay {run.attempt}", 1)
         raise KeyError
 
     assert (Flow(flow, retries=2).end(), effects) == ("failed: KeyError", ["cancel 2", "cancel 1"])
+
+
+def test_a_retry_that_only_replays_adds_no_compensation_for_a_changed_object():
+    def flow():
+        @dataclass
+        class Local:
+            number: int
+
+        run, booking = current_job(), Booking(0)
+        run.step("book", setattr, booking, "number", 1)
+        run.undo("method", booking.cancel)
+        run.undo("local", lambda local: note(f"local {local.number}"), Local(7))
+        raise KeyError
+
+    assert (Flow(flow, retries=2).end(), effects) == ("failed: KeyError", ["local 7", "cancel 1"])
+
+
+def test_a_lambda_may_capture_a_decoded_member_of_a_scripts_enum():
+    def flow():
+        size = msgspec.convert("large", Enum("Size", {"LARGE": "large"}))
+        current_job().undo("size", lambda: note(size.value))
+        raise KeyError
+
+    assert (Flow(flow).end(), effects) == ("failed: KeyError", ["large"])
+
+
+def test_each_path_of_a_retry_keeps_its_own_lambda():
+    def flow():
+        run = current_job()
+        try:
+            run.step("card", fail_first, 1, "card")
+            run.undo("payment", lambda: note("refund"))
+        except ConnectionError:
+            run.step("invoice", note, "invoice")
+            run.undo("payment", lambda: note("void"))
+        raise KeyError
+
+    Flow(flow, retries=1).end()
+    assert effects == ["card", "invoice", "card", "refund", "void"]
 
 
 def test_giving_up_the_compensations_of_a_failure_leaves_the_job_failed():

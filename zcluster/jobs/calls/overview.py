@@ -42,6 +42,7 @@ from zcluster.text.formatting import plural, span_text
 EXACT_MAX: Final = 2_000
 SAMPLE_JOBS: Final = 100
 """The jobs that are read to learn the functions of a large queue without a job runner."""
+SIGNALS_NAMED_MAX: Final = 3
 DEPLOY: Final = "zcluster jobs deploy MODULE"
 OVERDUE: Final = 2 * SECOND
 """A schedule counts as held up once a run is this late."""
@@ -152,7 +153,11 @@ def waiting_for(
 
 
 def _describe_wait(wait: records.Wait, until: str) -> str:
-    others = ", or for a message or child in another branch" if wait.signals else ""
+    prefix = records.sent_signal("")
+    names = [signal.removeprefix(prefix) for signal in wait.signals if signal.startswith(prefix)]
+    others = "".join(f", or for the signal {name!r}" for name in names[:SIGNALS_NAMED_MAX])
+    if len(wait.signals) > len(names[:SIGNALS_NAMED_MAX]):
+        others += ", or for further children or signals"
     if records.is_for_child(wait):
         return f"it waits for its child {wait.step!r}{until}{others}"
     if wait.signal:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from enum import Enum
 from functools import cached_property, partial
 from hashlib import blake2b
 from typing import Any, Final
@@ -58,7 +59,9 @@ def encode(name: str, call: partial[Any]) -> bytes:
     try:
         return pickles.stamped(pickles.dump(call, f"the compensation {name!r}"))
     except Unpicklable as error:
-        raise WrongType(f"{error}. Pass a function of a module, and plain arguments such as ids") from None
+        raise WrongType(
+            f"{error}. Pass a function of a module and plain arguments such as ids, and no lambda that uses `run`"
+        ) from None
 
 
 def checked_call(name: str, function: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[Any]:
@@ -89,6 +92,7 @@ class Registrations:
         self._names: set[str] = set()
         self._lock = threading.Lock()
         self._count = 0
+        self._stored_at: dict[str, int] = {}  # name -> when an earlier run has last registered it outside steps
 
     @cached_property
     def _registered(self) -> dict[tuple[str, str], list[Compensation]]:
@@ -97,10 +101,17 @@ class Registrations:
         for number, compensation in _stored(self._journal).items():
             registered.setdefault((compensation.name, compensation.step), []).append(compensation)
             self._count = max(self._count, number)
+            if not compensation.step:
+                at = self._journal.outcomes[f"{UNDO_OUTCOMES}{number}"].at
+                self._stored_at[compensation.name] = max(at, self._stored_at.get(compensation.name, 0))
         return registered
 
-    def add(self, name: str, call: partial[Any]) -> None:
-        """Store a compensation, unless an earlier run has. If it cannot be stored, fail the job past any handler."""
+    def add(self, name: str, call: partial[Any], latest_step_at: int) -> None:
+        """Store a compensation, unless an earlier run has. If it cannot be stored, fail the job past any handler.
+
+        Args:
+            latest_step_at: see `StepNames.latest_at`.
+        """
         journal, step = self._journal, enclosing_step.get()
         with self._lock:
             earlier = self._registered.setdefault((name, step), [])
@@ -112,7 +123,8 @@ class Registrations:
                     return
             try:
                 new = Compensation(name, step, journal.epoch, encode(name, call))
-                if not any(_is_same(compensation.call, new.call) for compensation in earlier):
+                is_replayed = not step and latest_step_at <= self._stored_at.get(name, 0)
+                if not any(_is_same(one.call, new.call, is_replayed=is_replayed) for one in earlier):
                     self._store(new)
                     earlier.append(new)
             except (WrongType, TooLarge) as error:
@@ -128,26 +140,46 @@ class Registrations:
         self._count += 1
 
 
-def _is_same(earlier: bytes, new: bytes) -> bool:
-    """Return whether two stored calls are equal. Their pickles may differ in a set's order or in a line number."""
+def _is_same(earlier: bytes, new: bytes, *, is_replayed: bool) -> bool:
+    """Return whether two stored calls are one compensation. In doubt they are not, so that none is lost.
+
+    Args:
+        is_replayed: every step before the new call was replayed. A deploy, or a step that has changed an object, then
+            explains a difference in anything but the values that both calls pass.
+    """
     if earlier == new:
         return True
     try:
-        first, second = _parts(pickles.load(earlier)), _parts(pickles.load(new))
-        return pickles.dump(first) == pickles.dump(second) or first == second
+        first, second = pickles.load(earlier), pickles.load(new)
+        if is_replayed:
+            return _are_alike(_passed_values(first), _passed_values(second))
+        return pickles.dump(first) == pickles.dump(second)
     except Exception:
         return False
 
 
-def _parts(call: partial[Any]) -> list[object]:
-    """Return the name of a call's function, and all the values that it is called with."""
+def _passed_values(call: partial[Any]) -> list[object]:
+    """Return the name of a call's function, its arguments, and what the function has captured."""
     function = call.func
-    if not inspect.isroutine(function):
-        return [function, call.args, call.keywords]
-    owner = getattr(function, "__self__", None)
     cells = [cell.cell_contents for cell in getattr(function, "__closure__", None) or ()]
-    defaults = getattr(function, "__defaults__", None), getattr(function, "__kwdefaults__", None)
-    return [function.__module__, function.__qualname__, owner, cells, defaults, call.args, call.keywords]
+    is_local = inspect.isfunction(function) and "<" in function.__qualname__
+    defaults = function.__defaults__ if is_local else None
+    return [getattr(function, "__qualname__", function), cells, defaults, call.args, call.keywords]
+
+
+def _are_alike(first: Any, second: Any) -> bool:
+    """Compare two values. Objects may be of two versions of a class, so only the fields that both have count."""
+    if isinstance(first, list | tuple) and isinstance(second, list | tuple):
+        return len(first) == len(second) and all(map(_are_alike, first, second))
+    if isinstance(first, dict) and isinstance(second, dict):
+        return first.keys() == second.keys() and all(_are_alike(first[key], second[key]) for key in first)
+    if type(first).__qualname__ != type(second).__qualname__:
+        return False
+    if isinstance(first, Enum):
+        return bool(first.name == second.name)
+    if inspect.isroutine(first) or not getattr(first, "__dict__", None):
+        return bool(first == second)
+    return all(_are_alike(vars(first)[name], vars(second)[name]) for name in vars(first).keys() & vars(second).keys())
 
 
 # -- running them -----------------------------------------------------------------------------------------------------

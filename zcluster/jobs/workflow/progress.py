@@ -4,6 +4,8 @@ A report outside steps is a repeat if an earlier run has made the same reports u
 running checksum for each of its reports:
 
     outcome/reports N    the checksums of the Nth page of reports, from 0
+
+A retry may also do work outside steps again. Its repeats are stored once it has replayed no step for REPLAY_S.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S: Final = 1.0
 PAUSE_S: Final = 10.0
+REPLAY_S: Final = 0.25
 KIND: Final = "reports"
 CHECKSUM_BYTES: Final = 4
 PAGE_BYTES: Final = 200 * CHECKSUM_BYTES
@@ -43,6 +46,9 @@ class Progress:
         self._stored_bytes = 0  # of those
         self._repeat: bytes | None = None  # the latest report, if it was left out
         self._paused_until = 0.0
+        self._replayed_at = monotonic()
+        record = journal.record
+        self._is_retry = bool(record.failures or record.deferrals or record.queued != record.created)
 
     @cached_property
     def _earlier(self) -> bytes:
@@ -56,9 +62,14 @@ class Progress:
     def report(self, value: object) -> None:
         data = self._journal.check_size(PLAIN.encode(value, "the progress"), "the progress has")
         is_repeat = not enclosing_step.get() and self._add_checksum(data)
+        if is_repeat and self._is_retry and monotonic() > self._replayed_at + REPLAY_S:
+            is_repeat = False
         self._repeat = data if is_repeat else None
         if not is_repeat:
             self._store(data)
+
+    def note_replayed_step(self) -> None:
+        self._replayed_at = monotonic()
 
     def _add_checksum(self, data: bytes) -> bool:
         """Count a report outside steps, and return whether it is a repeat."""
@@ -79,8 +90,8 @@ class Progress:
             self._store(None)
 
     def finish(self) -> None:
-        """At the job's end, store its last report if an earlier attempt has gone beyond it."""
-        if self._repeat is not None and len(self._checksums) < len(self._earlier):
+        """At the job's end, store its last report, which an earlier attempt may have gone beyond."""
+        if self._repeat is not None and (self._is_retry or len(self._checksums) < len(self._earlier)):
             self._store(self._repeat)
 
     def _store(self, data: bytes | None) -> None:

@@ -33,6 +33,7 @@ from zcluster.errors import (
 from zcluster.jobs.calls import messages, room
 from zcluster.jobs.model import records
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options
+from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.model.transitions import Restarted, add_write
 from zcluster.jobs.options import Duration, checked_flag, checked_name
 from zcluster.jobs.values import NONE, decode_plain, signature_of
@@ -232,7 +233,7 @@ class Run:
         call = compensations.checked_call(name, function, args, kwargs)
         self._refuse_in_compensation("undo")
         self._enter()
-        self._compensations.add(name, call)
+        self._compensations.add(name, call, self._names.latest_at)
 
     def restart(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """End this run, and begin the job again with these arguments, an empty history and all its retries.
@@ -490,8 +491,12 @@ class Run:
 
     def _note_step(self, name: str) -> None:
         journal = self._journal
-        if name not in journal.steps:
+        stored = journal.steps.get(name)
+        if stored is None:
             journal.fan_out.is_collecting = False
+        else:
+            self._progress.note_replayed_step()
+        self._names.latest_at = max(self._names.latest_at, NEVER if stored is None else stored.at)
         self._names.total += 1
         if self._names.total == restarting.LONG_HISTORY:
             restarting.warn_of_long_history(journal)

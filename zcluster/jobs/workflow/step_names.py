@@ -22,6 +22,7 @@ class StepNames:
         received: name -> the calls of `receive` so far.
         kept: the names that it has received with `keep`.
         total: the number of its steps and waits.
+        latest_at: when the latest of its steps was stored; NEVER once it has come to one that no earlier run has.
     """
 
     def __init__(self, journal: Journal, uncommitted: UncommittedSteps) -> None:
@@ -30,6 +31,7 @@ class StepNames:
         self.received: dict[str, int] = {}
         self.kept: set[str] = set()
         self.total = 0
+        self.latest_at = 0
         self._journal = journal
         self._uncommitted = uncommitted
 
